@@ -1,5 +1,5 @@
-//! Generates the project's own messages from the `.proto` files in `bristlecone/`, and the lists from which
-//! `src/message.rs` and `src/grpc.rs` generate codecs and clients, for Temporal's API too.
+//! Generates the project's own messages from the `.proto` files in `bristlecone/`. It also lists all messages and RPCs,
+//! including Temporal's. Macros in `src/message.rs` and `src/grpc.rs` turn those lists into codecs and clients.
 
 use std::env;
 use std::error::Error;

@@ -4,7 +4,7 @@ import functools
 import subprocess
 import uuid
 
-from harness.environment import inherited_variables
+from harness.environment import PROGRAM, inherited_variables
 from harness.wait import TIMEOUT, eventually
 
 TAIL_LINES = 30
@@ -66,16 +66,24 @@ class Endpoint:
         """Returns the environment variables that point a CLI or an SDK at this server."""
         raise NotImplementedError
 
-    def run(self, *command, succeeds=True, variables=None, timeout=2 * TIMEOUT, **options):
+    def run(self, *command, succeeds=True, **options):
         """Runs a command, and returns its output, or both its streams if it is meant to fail.
 
         `variables` replaces the result of the method of that name. `options` are those of `subprocess.run`.
         """
+        result = self._run(command, succeeds, **options)
+        return result.stdout if succeeds else result.stdout + result.stderr
+
+    def warnings(self, *arguments):
+        """Runs a `bristlecone` command that must succeed, and returns its standard error."""
+        return self._run((PROGRAM, *arguments), succeeds=True).stderr
+
+    def _run(self, command, succeeds, variables=None, timeout=2 * TIMEOUT, **options):
         environment = inherited_variables() | (self.variables() if variables is None else variables)
         options |= {"env": environment, "capture_output": True, "text": True, "timeout": timeout}
         result = subprocess.run(list(map(str, command)), **options)
         assert (result.returncode == 0) == succeeds, f"{command}: {result.stdout}{result.stderr}"
-        return result.stdout if succeeds else result.stdout + result.stderr
+        return result
 
     def temporal(self, *arguments, **options):
         """Runs a `temporal` command; see `run`."""

@@ -51,8 +51,7 @@ def start_node():
 
 def resume(node):
     """Returns the warnings of `cluster resume`."""
-    options = {"env": os.environ | node.variables(), "capture_output": True, "text": True, "timeout": TIMEOUT}
-    return subprocess.run([PROGRAM, "cluster", "resume", "--force"], check=True, **options).stderr
+    return node.warnings("cluster", "resume", "--force")
 
 
 @pytest.mark.parametrize("is_clone", [False, pytest.param(True, marks=pytest.mark.long)])

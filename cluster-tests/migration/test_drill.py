@@ -155,7 +155,7 @@ async def drill(directory, *, release=None, is_behind_nginx=False):
         await asyncio.gather(*(reset_loan(client, name, release) for name in applications))
         if not has(release, "updates that survive an eviction"):
             refusal = await asyncio.to_thread(cluster.migrate, "start", namespace, *source_flags, succeeds=False)
-            assert "can make a pending one hang" in refusal
+            assert "can make a pending update hang" in refusal
             source_flags.append("--public-api")
         await migrate("start", *source_flags, "--rate=1000", "--wait")
 

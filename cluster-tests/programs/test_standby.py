@@ -3,7 +3,6 @@
 import json
 import os
 import shutil
-import subprocess
 import threading
 import time
 import urllib.request
@@ -12,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from harness import PROGRAM, TIMEOUT, Cluster, eventually, inherited_variables, unique
+from harness import PROGRAM, TIMEOUT, Cluster, eventually, unique
 from harness.cluster import SETTINGS
 
 CALLBACK_INTERVAL = "component.callbacks.retryPolicy.maxInterval=2s"
@@ -28,11 +27,6 @@ class Site(Cluster):
 
     def json(self, *arguments, **options):
         return json.loads(self.cli(*arguments, "--output=json", **options))
-
-    def warnings(self, *arguments):
-        """Runs a command that must succeed, and returns its standard error."""
-        options = {"env": inherited_variables() | self.variables(), "timeout": TIMEOUT}
-        return subprocess.run([PROGRAM, *arguments], check=True, capture_output=True, text=True, **options).stderr
 
     def write(self, id, **fields):
         """Starts a workflow, and waits for a point that has it."""

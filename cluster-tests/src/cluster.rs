@@ -367,7 +367,7 @@ impl Cluster {
             let wanted = factor.min(running.len());
             let placement = status.cluster.as_ref().and_then(|cluster| cluster.placement.as_ref());
             let region = placement
-                .map(|it| &it.preferred_region)
+                .map(|placement| &placement.preferred_region)
                 .filter(|region| !region.is_empty());
             let mut leading: Vec<_> = present
                 .iter()

@@ -2,8 +2,7 @@
 //!
 //! Start with [`Cluster`]. [`api`] and [`worker`] call it; [`load`], [`probe`] and [`flood`] generate verified load;
 //! [`network`], [`disk`], [`limits`], [`preload`] and [`relay`] inject faults.
-//! [`ObjectStore`] holds archives and backups. A test that injects no fault and needs no flags uses
-//! [`SharedCluster`].
+//! [`ObjectStore`] holds archives and backups.
 //!
 //! # Contract
 //! Tests wait for conditions with a timeout ([`until`]) instead of sleeping. Dropping a cluster kills its processes
@@ -37,12 +36,10 @@ mod replicas;
 pub mod restore;
 pub mod scrape;
 pub mod secure;
-pub mod shared;
 pub mod wait;
 pub mod worker;
 
 pub use cluster::Cluster;
 pub use node::Node;
 pub use object_store::ObjectStore;
-pub use shared::SharedCluster;
 pub use wait::{until, within};

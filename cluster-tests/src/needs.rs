@@ -13,12 +13,7 @@ use std::process::Command;
 /// nextest. Otherwise nothing is checked.
 #[track_caller]
 pub fn assert_declared(need: &str) {
-    assert_name_has(&format!("needs_{need}"), &format!("add `needs({need})` to"));
-}
-
-/// Panics with `remedy` if the name of the running test is known and lacks `segment`.
-#[track_caller]
-pub(crate) fn assert_name_has(segment: &str, remedy: &str) {
+    let segment = format!("needs_{need}");
     let mut names = std::env::args().filter(|argument| argument.contains("::tier_"));
     let (Some(name), None) = (names.next(), names.next()) else {
         return;
@@ -26,7 +21,7 @@ pub(crate) fn assert_name_has(segment: &str, remedy: &str) {
     if std::env::args().any(|argument| argument == "--exact") {
         assert!(
             name.split("::").any(|present| present == segment),
-            "{remedy} the `#[tier]` of {name}"
+            "add `needs({need})` to the `#[tier]` of {name}"
         );
     }
 }

@@ -91,7 +91,7 @@ fn with_newer_fields(mut file: FileDescriptorProto) -> Result<Option<Vec<u8>>, B
             .message_type
             .iter_mut()
             .zip(0..)
-            .find(|(it, _)| it.name() == message);
+            .find(|(candidate, _)| candidate.name() == message);
         let (message, index) = found.ok_or("no such message")?;
         if message.field.iter().any(|field| field.number() == number) {
             return Err(format!("temporalio-protos has {name} now; remove it from NEWER_FIELDS").into());

@@ -1,7 +1,7 @@
-//! gRPC clients of the three services, and codecs for tonic.
+//! gRPC clients for Temporal's workflow and operator services and for our admin service, and codecs for tonic.
 //!
-//! The clients that tonic generates compile its whole call path for each method. These encode the request first, so
-//! that all methods share one.
+//! A client that tonic generates compiles a separate copy of tonic's call path for each method, which slows the build.
+//! Our clients encode the request to bytes first, so that all methods share one copy.
 
 use std::marker::PhantomData;
 use std::pin::Pin;

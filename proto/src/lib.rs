@@ -10,6 +10,7 @@
 #![forbid(unsafe_code)]
 
 mod entity_id;
+mod enum_name;
 mod feature_level;
 pub mod grpc;
 mod message;
@@ -19,6 +20,7 @@ mod own {
     include!(concat!(env!("OUT_DIR"), "/own.rs"));
 }
 mod origin;
+mod priority;
 pub mod reply;
 mod required;
 mod secret;
@@ -27,12 +29,14 @@ pub mod time;
 pub use bristlecone_raft_proto::record as raft;
 pub use bristlecone_temporal_proto::{API_DESCRIPTORS, google, temporal};
 pub use entity_id::EntityKind;
+pub use enum_name::camel;
 pub use feature_level::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, FEATURE_LEVEL_TEST, Feature, FeatureLevels};
 pub use message::{DecodeError, Message, Name, Reader, Source, encode_history};
 pub use own::bristlecone::{
     admin::v1 as admin, archive::v1 as archive, backup::v1 as backup, diagnostics::v1 as diagnostics,
     entity::v1 as entity, node::v1 as node, record::v1 as record,
 };
+pub use priority::Priority;
 pub use required::{MissingField, Required};
 
 /// Encoded `FileDescriptorSet` of the project's own files; their imports are in [`API_DESCRIPTORS`].

@@ -1,8 +1,9 @@
 //! Encodes and decodes messages with code that is compiled once, in this crate.
 //!
-//! The methods of `prost::Message` are generic over the buffer. Each crate that calls one compiles the codecs of the
-//! message and of everything that it contains, and does so again for each type of buffer. [`Message`] has the same
-//! methods without type parameters, so use it instead. `scripts/code-size` finds copies.
+//! The methods of `prost::Message` are generic over the buffer. Each crate that calls such a method compiles the codecs
+//! of the message and of everything that it contains, and does so again for each type of buffer. [`Message`] has the
+//! same methods without type parameters, so use it instead. `scripts/code-size` finds codecs that are compiled more
+//! than once.
 
 use bytes::{Buf, Bytes};
 pub use prost::DecodeError;

@@ -127,7 +127,7 @@ impl crate::record::Namespace {
     pub fn is_forwarded(&self) -> bool {
         self.migration
             .as_ref()
-            .is_some_and(|it| it.phase().is_remote() && it.remote_namespace == self.name)
+            .is_some_and(|migration| migration.phase().is_remote() && migration.remote_namespace == self.name)
     }
 }
 

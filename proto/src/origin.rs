@@ -1,4 +1,4 @@
-//! Tells the inputs that the server sends itself from those of clients.
+//! Distinguishes the inputs that the server sends to itself (outbox messages and batch operations) from clients' calls.
 
 use crate::entity::{Input, Origin};
 

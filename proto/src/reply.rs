@@ -70,7 +70,8 @@ pub fn is_transient(rejection: &Rejection) -> bool {
     is_unavailable(rejection) || rejection.code == code::RESOURCE_EXHAUSTED
 }
 
-/// Like [`is_transient`], but without overload and limits, for callers that must pass those on at once.
+/// Like [`is_transient`], but false for overload and limit errors, which some callers must return immediately instead
+/// of retrying.
 pub fn is_unavailable(rejection: &Rejection) -> bool {
     matches!(rejection.code, code::UNAVAILABLE | code::DEADLINE_EXCEEDED)
 }

@@ -1,20 +1,26 @@
-//! The first election after a majority of a group's voters has restarted.
+//! Extra rules for the first election after a majority of a group's voters has restarted. `network.rs` applies them
+//! when this node asks for votes, and `inbound.rs` when it is asked.
 //!
-//! Such a majority may run on copies of its disks. A copy of another disk may be newer by some elections, and may be
-//! started later. Raft would prefer its log, and replace what the majority has acknowledged since. It could also take
-//! the majority's new entries for its own, if they had the same ids. And if a newer copy won some groups but not the
-//! others, the metadata could name a shard that the winner of its parent has never split off.
+//! The rules protect a cluster that is started from copies of its disks, such as volume snapshots, which were taken at
+//! slightly different times. Suppose that the nodes with the older copies form a majority and acknowledge writes, and
+//! that a node with a newer copy starts later. Plain Raft could elect that node because its term is higher, and so lose
+//! those writes. The node could also mistake the majority's new entries for its own entries with the same ids. And if
+//! it won some groups but not others, the metadata could list a shard whose split the parent shard never made.
+//!
+//! A replica is *forked* if it has applied entries that its leader's log does not contain.
 //!
 //! # Contract
-//! A replica is *cold* from its opening until it has a leader. A new group is not. These rules apply when a cold voter
-//! grants a pre-vote to a cold candidate. They only delay a candidate or raise its term, which is always safe.
+//! A replica is *cold* from when it is opened until it has a leader. The replicas of a new group are never cold. These
+//! rules apply when a cold voter grants a pre-vote to a cold candidate. They only delay a candidate or raise its term,
+//! which is always safe.
 //!
-//! 1. The grant does not count before the node has joined the [first group](crate::RaftConfig::first_group). So a copy
-//!    that lost there, although it is newer, wins no other group. Once it is found to be forked, it also abstains.
-//! 2. It does not count while a cold voter with a longer log responds, for up to [`YIELD_TIME`]. So a newer copy that
-//!    is running wins every group.
-//! 3. With a majority of such grants, the candidate raises its term by [`SKIPPED_TERMS`] and campaigns again. So a
-//!    later copy is behind in terms. It loses every election, and is found to be forked if it has other entries.
+//! 1. The grant does not count before the node has joined the [first group](crate::RaftConfig::first_group). That is
+//!    the meta group. So a newer copy that lost the election there cannot win any other group. A node that is found to
+//!    be forked there also stops voting in the other groups.
+//! 2. The grant does not count while a cold voter with a longer log responds, for up to [`YIELD_TIME`]. So a newer copy
+//!    that is running wins every group.
+//! 3. With a majority of such grants, the candidate raises its term by [`SKIPPED_TERMS`] and campaigns again. So a copy
+//!    that starts later has a lower term. It loses every election, and is found to be forked if it has other entries.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -92,8 +98,11 @@ impl ColdStart {
 
     /// Records that a cold `voter` has granted a pre-vote for `term`. Returns whether terms must be skipped now.
     pub fn must_skip(&self, term: u64, voter: NodeId, voters: usize) -> bool {
+        if term >= self.skipped_from {
+            return false;
+        }
         let mut cold = self.cold.lock();
-        let Some(cold) = cold.as_mut().filter(|_| term < self.skipped_from) else {
+        let Some(cold) = cold.as_mut() else {
             return false;
         };
         cold.granted.insert(voter);

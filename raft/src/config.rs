@@ -69,7 +69,8 @@ pub struct RaftConfig {
     pub keep_log_for_slow_bytes: u64,
     /// How many log bytes are retained for an absent or slow replica, for each byte that its group has in the store.
     pub keep_log_per_stored_byte: u64,
-    /// The limit on those bytes for all groups together. The log needs memory for each entry, and a file for each segment.
+    /// The limit on the retained log bytes for all groups together. The log needs memory for each entry, and a file for
+    /// each segment.
     pub keep_log_total_bytes: u64,
     /// Size of the first files of a snapshot. Those of a large snapshot grow.
     pub snapshot_file_bytes_min: u64,
@@ -167,7 +168,7 @@ impl RaftConfig {
             enable_pre_vote: Some(true),
             // `heartbeat.rs` sends the heartbeats of all groups at once.
             enable_tick: false,
-            // A restarted leader does not campaign at once, because it may have been replaced.
+            // A restarted leader does not campaign immediately, because it may have been replaced.
             enable_leader_restore: Some(planted!(TermResumed)),
             allow_log_reversion: Some(false),
             ..Config::default()

@@ -1,4 +1,8 @@
-//! The cursor: the position of the last applied decision, which determines the entries that may follow it.
+//! The cursor, which prevents a shard's former leader from changing its rows.
+//!
+//! A *decision* is a batch of writes that a shard's actor proposes. It has the actor's epoch and a sequence number.
+//! Each group stores a *cursor*, which is the position of its last applied decision. Before a replica applies a
+//! committed entry, `replay.rs` calls [`advance`] to check that the entry directly follows the cursor.
 //!
 //! # Contract
 //! All replicas accept and reject the same entries, because the result depends only on the cursor and the entry:
@@ -7,7 +11,7 @@
 //! | --- | --- | --- |
 //! | `Begin` of epoch e | e > cursor's epoch | (e, 0, same time, next hash) |
 //! | decision (e, n, t) | e = cursor's epoch, n = cursor's number + 1, t ≥ cursor's time | (e, n, t, next hash) |
-//! | `Split` (e, n, t) | as a decision | the same, but in the next epoch, which nobody has opened |
+//! | `Split` (e, n, t) | as a decision | the same, but in the next epoch, so the leader must begin again |
 //!
 //! In the table, e is the epoch, n the sequence number and t the shard time. Each entry also names the log index of
 //! the meta group that it depends on, and the cursor records the highest such index of all accepted entries.
@@ -68,6 +72,7 @@ pub(crate) fn epoch_of(cursor: &record::Cursor) -> EpochId {
 pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> Result<record::Cursor, RejectReason> {
     let current = epoch_of(cursor);
     let feature_level = u32::from(entry.feature_level);
+
     let (number, time) = match entry.kind {
         Kind::Begin => {
             if entry.epoch <= current {
@@ -85,6 +90,7 @@ pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> 
                     ..*cursor
                 });
             }
+
             if entry.epoch != current {
                 return Err(RejectReason::Epoch);
             }
@@ -101,6 +107,7 @@ pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> 
             (entry.number, entry.time)
         }
     };
+
     Ok(record::Cursor {
         term: entry.epoch.term,
         restart: entry

@@ -1,4 +1,4 @@
-//! Errors, grouped by what the caller can do about them.
+//! The errors of this crate, grouped by what the caller can do about them.
 
 use bristlecone_storage::fatal::FatalError;
 
@@ -8,7 +8,7 @@ use crate::{GroupId, NodeId};
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     /// The settings are inconsistent. The operator must correct them.
-    #[error("configuration: {0}")]
+    #[error("invalid Raft configuration: {0}")]
     Config(String),
     /// This node has no replica of the group.
     #[error("group {0} is not on this node")]
@@ -17,7 +17,7 @@ pub enum Error {
     #[error("group {0} is already on this node")]
     AlreadyExists(GroupId),
     /// Another group on this node owns part of the extent.
-    #[error("extent overlaps group {0}")]
+    #[error("group {0} on this node already holds some of these slots")]
     ExtentTaken(GroupId),
     /// This node is not the leader. Retry on the leader.
     #[error("not the leader")]
@@ -28,7 +28,7 @@ pub enum Error {
     /// A temporary condition, such as another change in progress or a shutdown. Retry later.
     #[error("temporarily unavailable: {0}")]
     Busy(String),
-    /// The disk cannot take the unflushed rows. Nothing has changed, so retry once there is space.
+    /// The disk has no space for the unflushed rows. Nothing has changed, so retry once there is space.
     #[error("temporarily unavailable: no space left to flush the state store")]
     NoRoom,
     /// The request is not valid in the group's current state.
@@ -40,7 +40,7 @@ pub enum Error {
     /// Storage failed. The node must stop.
     #[error("storage: {0}")]
     Storage(FatalError),
-    /// The state store lacks rows that the log cannot supply. The store must be rebuilt ([`crate::Rebuild`]).
+    /// The state store is missing rows that the log cannot supply. The store must be rebuilt ([`crate::Rebuild`]).
     #[error("the data directory is corrupt: {0}")]
     RowsLost(String),
     /// A stored group needs a newer binary. The node must stop.
@@ -103,7 +103,7 @@ pub enum ProposeError {
         hint: Option<NodeId>,
     },
     /// The entry is too large and was not appended. The epoch is still valid and the sequence number is still unused.
-    #[error("a decision of {bytes} bytes exceeds the entry limit of {max} bytes")]
+    #[error("a write of {bytes} bytes exceeds the limit of {max} bytes for a Raft entry")]
     TooLarge {
         /// Size of the mutations in bytes.
         bytes: usize,
@@ -111,10 +111,10 @@ pub enum ProposeError {
         max: usize,
     },
     /// The entry was committed as a no-op, for example because of a stale epoch or a wrong sequence number.
-    #[error("the decision was rejected")]
+    #[error("the write was not applied, because it was based on an outdated state of the group")]
     Rejected,
     /// The entry may have been applied, or may be applied later. The epoch has ended.
-    #[error("the outcome is unknown")]
+    #[error("the outcome is unknown: the write was not confirmed, but may still be applied")]
     Unknown,
 }
 

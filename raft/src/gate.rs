@@ -1,10 +1,13 @@
 //! Gates: brief pauses of a group's proposals, with which a coordinator finds a consistent cut across groups.
 //!
 //! # Contract
-//! A pause closes a gate in front of [`Group::propose`]. Its position is the group's state after every proposal that
-//! passed the gate earlier. If the pauses of all groups overlap at some instant, their positions are a consistent cut:
-//! a write can only depend on writes that were applied before it passed its gate. The cut has every write that was
-//! acknowledged before that instant, and none that was proposed after it.
+//! The backup coordinator pauses all groups to take a restore point. A *consistent cut* is one log position for each
+//! group, such that every write in it depends only on other writes in it.
+//!
+//! A pause closes a gate in front of [`Group::propose`]. The *position* of the pause is the group's state after every
+//! proposal that passed the gate earlier. If the pauses of all groups overlap at some instant, their positions are a
+//! consistent cut: a write can only depend on writes that were applied before it passed its gate. The cut has every
+//! write that was acknowledged before that instant, and none that was proposed after it.
 //!
 //! A proposal in flight is part of the cut, but the gate reopens without waiting for it. So one group's slow disk does
 //! not lengthen the pause of the others.
@@ -162,13 +165,13 @@ impl Group {
 
 /// The gate in front of one group's proposals.
 #[derive(Debug, Default)]
-pub(crate) struct Gate {
+pub(crate) struct ProposalGate {
     state: watch::Sender<State>,
 }
 
 /// A proposal that has passed the gate. If it is dropped without [`Pass::finish`], its outcome is unknown.
 pub(crate) struct Pass<'a> {
-    gate: &'a Gate,
+    gate: &'a ProposalGate,
     shared: &'a Shared,
     epoch: EpochId,
     is_known: bool,
@@ -202,7 +205,7 @@ enum Cut {
     Broken,
 }
 
-impl Gate {
+impl ProposalGate {
     /// Waits until no pause is in effect.
     pub async fn enter<'a>(&'a self, shared: &'a Shared, epoch: EpochId) -> Pass<'a> {
         while let Some(until) = self.try_enter() {

@@ -1,4 +1,8 @@
-//! This node's replica of one Raft group: epochs, proposals, read barriers and status.
+//! This node's replica of one Raft group. A shard's actor, or the leader of the metadata, uses it to propose writes and
+//! to confirm reads.
+//!
+//! An *epoch* is a period in which the proposer's in-memory state is known to match the group's rows. Every proposal
+//! names its epoch, and is not applied if a newer epoch has begun (`cursor.rs`).
 //!
 //! Membership changes and leadership transfers are in `membership.rs`. Backups use `gate.rs` and `shipping.rs`.
 //! Splits are in `split.rs`.
@@ -18,6 +22,7 @@ use std::time::Duration;
 
 use bristlecone_raft_proto::record;
 use bristlecone_runtime::planted;
+use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_storage::log::Log;
 use bristlecone_storage::state::Batch;
 use futures::future::BoxFuture;
@@ -33,7 +38,7 @@ use crate::config::RaftConfig;
 use crate::cursor::EpochId;
 use crate::entry::{ENTRY_OVERHEAD, Envelope, Kind, Proposal};
 use crate::error::{Error, ProposeError, ReadError};
-use crate::gate::Gate;
+use crate::gate::ProposalGate;
 use crate::heartbeat::LeaderContact;
 use crate::network::Link;
 use crate::shared::Shared;
@@ -67,7 +72,7 @@ pub(crate) struct Inner {
     pub leader_contact: LeaderContact,
     pub sleep: Sleep,
     pub stalls: Stalls,
-    pub gate: Gate,
+    pub gate: ProposalGate,
     /// The highest index that backups allow to be purged.
     pub kept_for_backup: AtomicU64,
     /// Set when a leader reports that this replica lost acknowledged entries. The replica must then not vote.
@@ -145,7 +150,8 @@ impl Group {
         self.inner.shared.with_applied(|applied| applied.extent)
     }
 
-    /// Returns whether both handles refer to the same opening of a replica. A split reopens an empty one.
+    /// Returns whether both handles refer to the same running instance of a replica. When a split fills an empty
+    /// replica, that replica is reopened as a new instance.
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.inner, &other.inner)
     }
@@ -182,6 +188,7 @@ impl Group {
     /// - [`ProposeError::Unknown`]: the group has stopped.
     pub fn begin(&self) -> BoxFuture<'_, Result<Epoch, ProposeError>> {
         Box::pin(async move {
+            let mut retries = RetryPolicy::constant("raft_begin_epoch", self.inner.config.heartbeat / 10).begin();
             loop {
                 let leader = self.local_leader_id()?;
                 let id = self.next_epoch(leader.term);
@@ -194,6 +201,7 @@ impl Group {
                     meta_index: 0,
                     mutations: Batch::default().bytes().clone(),
                 };
+
                 match self.write(&envelope, leader).await {
                     Ok((Outcome::Applied, index)) => {
                         let time = self.cursor().time;
@@ -209,17 +217,15 @@ impl Group {
                     }
                     // Retry. Either a higher epoch was opened first, or the leader has no lease yet, or the response
                     // was lost.
-                    Ok((Outcome::Nothing | Outcome::Rejected(_), _)) | Err(_) => {
-                        tokio::time::sleep(self.inner.config.heartbeat / 10).await;
-                    }
+                    Ok((Outcome::Nothing | Outcome::Rejected(_), _)) | Err(_) => retries.pause().await,
                 }
             }
         })
     }
 
     /// Replicates `decision` and waits until a quorum has synced it and this node has applied it, for at most
-    /// [`RaftConfig::proposal_timeout`], or longer while starved or while the store applies committed entries. A
-    /// [closed gate](Group::close_gate) can delay the start.
+    /// [`RaftConfig::proposal_timeout`], or longer while the node is [starved](crate::Groups::set_starved) or its store
+    /// is still applying committed entries. A [closed gate](Group::close_gate) can delay the start.
     ///
     /// # Errors
     /// - [`ProposeError::NotLeader`]: not appended. The epoch has ended; retry on the leader.
@@ -245,10 +251,12 @@ impl Group {
             meta_index: decision.meta_index,
             mutations: decision.mutations.bytes().clone(),
         };
+
         let began = Instant::now();
         let pass = self.inner.gate.enter(&self.inner.shared, epoch.id).await;
         let written = self.write(&envelope, epoch.leader).await;
         pass.finish(&written);
+
         let applied = written.and_then(|(outcome, index)| match outcome {
             Outcome::Applied => Ok(Applied { index }),
             Outcome::Nothing | Outcome::Rejected(_) => Err(ProposeError::Rejected),
@@ -265,7 +273,7 @@ impl Group {
     ///
     /// # Errors
     /// - [`ReadError::NotLeader`]: this node is not the leader.
-    /// - [`ReadError::NoQuorum`]: the barrier took more than twice the lease. The limit is higher while starved.
+    /// - [`ReadError::NoQuorum`]: the barrier took more than twice the lease. The limit is higher on a starved node.
     /// - [`ReadError::Stopped`]: the group has stopped.
     pub fn read_barrier(&self) -> BoxFuture<'_, Result<(), ReadError>> {
         Box::pin(async move {
@@ -279,6 +287,7 @@ impl Group {
                 .shared
                 .meters
                 .read_barrier_ended(began.elapsed(), matches!(confirmed, Ok(Ok(_))));
+
             match confirmed {
                 Err(_) => Err(ReadError::NoQuorum),
                 Ok(Ok(_)) => Ok(()),
@@ -339,15 +348,18 @@ impl Group {
             .map(|(node, id)| (node, id.map_or(0, |id| id.index)))
             .collect();
         let extent = applied.extent.unwrap_or_default();
+
         // The link also remembers replicas that have since been removed.
         let mut suspended = self.inner.link.suspended();
         suspended.retain(|node| membership.get_node(node).is_some());
+
         let is_joint = membership.get_joint_config().len() > 1;
         let joint_configs = if is_joint {
             types::membership_to(None, membership).configs
         } else {
             Vec::new()
         };
+
         let term = metrics.current_term;
         let last_index = metrics.last_log_index.unwrap_or(0);
         let stall_min = STALL_MIN + self.if_starved(self.inner.config.starved_commit_delay);
@@ -382,12 +394,14 @@ impl Group {
     }
 
     /// Returns the index of an entry of the leader that contradicts what this replica has applied. That happens if a
-    /// majority starts from older copies of its disks. The replica then takes no entries until it has new rows.
+    /// majority starts from older copies of its disks. The replica then rejects all entries until a repair has replaced
+    /// its rows.
     pub fn forked_at(&self) -> Option<u64> {
         self.inner.forked_at.get().copied()
     }
 
-    /// Says whether this replica, as a follower, rejects new entries, to save its disk. It still votes and follows.
+    /// Sets whether this replica rejects new entries while it is a follower, because its disk is nearly full. It still
+    /// votes and responds to heartbeats.
     pub fn refuse_entries(&self, refuses: bool) {
         self.inner.refuses_entries.store(refuses, Ordering::Relaxed);
     }
@@ -451,10 +465,12 @@ impl Group {
         if bytes > max {
             return Err(ProposeError::TooLarge { bytes, max });
         }
+
         let config = &self.inner.config;
         let delay = self.if_starved(config.starved_commit_delay);
         let renewed_by = Instant::now() + config.lease() + delay;
         self.wake();
+
         let written = async {
             // This wait is inside the timeout, so that a hung disk cannot keep an epoch open.
             self.inner.log.wait_for_capacity().await;
@@ -476,14 +492,17 @@ impl Group {
                 self.renew_lease(renewed_by).await;
             }
         };
+
         let mut written = pin!(written);
         let applied_by = Instant::now() + config.apply_timeout;
         let mut outcome = timeout(config.proposal_timeout(bytes) + delay, written.as_mut()).await;
-        // If only the store is slow, a new epoch could not begin any sooner than this entry is applied.
+        // Keep waiting if entries are committed and the store is merely slow to apply them. Giving up would not help,
+        // because a new epoch would have to wait for the same entries.
         let is_applying = || self.inner.shared.committed() > self.applied() && self.local_leader_id() == Ok(leader);
         while outcome.is_err() && Instant::now() < applied_by && is_applying() {
             outcome = timeout(config.lease(), written.as_mut()).await;
         }
+
         match outcome {
             Ok(Some(Ok(done))) => Ok((done.data, done.log_id.index)),
             Ok(Some(Err(ClientWriteError::ForwardToLeader(forward)))) => Err(ProposeError::NotLeader {

@@ -1,4 +1,5 @@
-//! Manages all Raft groups of a node: opens, creates and removes them, flushes their rows and purges their logs.
+//! Manages all Raft groups of a node: opens, creates and removes them, flushes their rows and purges their logs. The
+//! node creates one [`Groups`] at startup, and its reconciler then adds and removes replicas.
 //!
 //! # Contract
 //! A group exists on this node iff the state store has its `State` row.
@@ -38,7 +39,7 @@ use tokio::task::AbortHandle;
 use crate::config::RaftConfig;
 use crate::cursor::EpochId;
 use crate::error::{Error, UnsupportedLevel};
-use crate::gate::Gate;
+use crate::gate::ProposalGate;
 use crate::group::{Core, Group, Inner, Leadership, fatal_reason};
 use crate::heartbeat::{LeaderContact, Ticker, run_ticker};
 use crate::log_store::{LogStore, decode_vote};
@@ -259,8 +260,8 @@ impl Groups {
         })
     }
 
-    /// Says whether a lack of CPU or disk time explains late messages. If so, elections begin and commits time out
-    /// later, because a new leader or epoch would only add to the load.
+    /// Sets whether this node is *starved*: so short of CPU or disk time that messages are expected to be late. If so,
+    /// elections begin and commits time out later, because a new leader or epoch would only add to the load.
     pub fn set_starved(&self, is_starved: bool) {
         self.node.is_starved.store(is_starved, Ordering::Relaxed);
     }
@@ -310,6 +311,7 @@ impl Groups {
             self.node.listed.send_replace(());
             group.inner.shared.mark_removed();
             group.shutdown().await;
+
             let _group_rows = self.node.snapshots.splits.group_rows.lock().await;
             let extent = self.node.snapshots.claimed(id);
             let mut batch = BatchBuilder::new();
@@ -318,6 +320,7 @@ impl Groups {
             }
             batch.delete_range(&keys::group_rows(id));
             let batch = batch.finish().map_err(|error| Error::Rejected(error.to_string()))?;
+
             // Empty the log first. After a crash, a log with entries but no rows would look like data loss.
             self.node.empty_log(id).await?;
             let store = self.node.env.state.clone();
@@ -403,11 +406,11 @@ impl Node {
     }
 
     /// Fails if the log has entries of a group that has no rows. Such a replica would forget the entries that it has
-    /// acknowledged, and could elect a leader that lacks them.
+    /// acknowledged, and could elect a leader that does not have them.
     fn require_rows(&self, stored: &[GroupId]) -> Result<(), Error> {
         let mut lost = groups_with_entries(&self.env.log);
         lost.retain(|id| !stored.contains(id));
-        if lost.is_empty() {
+        if lost.is_empty() || planted!(LostRowsIgnored) {
             return Ok(());
         }
         Err(Error::RowsLost(format!(
@@ -425,14 +428,17 @@ impl Node {
             let applied = shared.applied();
             UnsupportedLevel::check(applied.cursor.feature_level, env.config.feature_level_max)
                 .map_err(|error| Error::Unsupported(id, error))?;
+            tombstone::check(&env.log, id)?;
             self.snapshots.claim(id, applied.extent).map_err(Error::ExtentTaken)?;
             drop(own_rows);
+
             // The child of a split is not durable yet. A crash must not leave its log without its rows.
-            if shared.persisted()?.last_log_id < applied.log_id {
+            if shared.persisted()?.last_log_id < applied.log_id && !planted!(SplitChildNotFlushed) {
                 self.require_room_to_flush()?;
                 self.flush().await?;
             }
             self.align_log(id, &applied).await?;
+
             let transport = env.transport.clone();
             let snapshots = self.snapshots.clone();
             let link = Link::new(
@@ -452,6 +458,7 @@ impl Node {
             );
             let machine = StateMachine::new(shared.clone(), self.snapshots.clone(), env.tasks.clone(), &env.config);
             let machine_ended = machine.ended();
+
             let core = async {
                 let core = Raft::build(
                     env.node_id,
@@ -466,6 +473,7 @@ impl Node {
             };
             let core = self.context.enter(core).await;
             let core = core.map_err(|error| Error::Storage(core_failure(&shared, &env.log, error.to_string())))?;
+
             let (leads, leadership) = watch::channel(Leadership::default());
             env.tasks.spawn(publish_leadership(
                 core.clone(),
@@ -474,6 +482,7 @@ impl Node {
                 Arc::clone(&shared),
                 env.log.clone(),
             ));
+
             let inner = Inner {
                 me: env.node_id,
                 core,
@@ -486,7 +495,7 @@ impl Node {
                 leader_contact: LeaderContact::new(),
                 sleep: Sleep::new(Arc::clone(&self.ticker)),
                 stalls: Stalls::default(),
-                gate: Gate::default(),
+                gate: ProposalGate::default(),
                 kept_for_backup: AtomicU64::new(u64::MAX),
                 suspended: AtomicBool::new(false),
                 forked_at: OnceLock::new(),
@@ -504,9 +513,9 @@ impl Node {
     /// Reconciles a group's log with its rows after a restart.
     ///
     /// openraft applies committed entries even if this node has not synced them yet, so after a crash the rows may be
-    /// ahead of the log. So may rows that a repair fetched. If the log lacks the last applied entry, or has another one
-    /// in its place, the log is reset to start after it. If the log has a vote, the vote is kept. Otherwise a vote is
-    /// derived from the last applied entry.
+    /// ahead of the log. So may rows that a repair fetched. If the log does not have the last applied entry, or has
+    /// another one in its place, the log is reset to start after it. If the log has a vote, the vote is kept. Otherwise
+    /// a vote is derived from the last applied entry.
     ///
     /// The opposite case, in which the rows are older than the start of the log, is an error. No crash can cause it.
     async fn align_log(&self, id: GroupId, applied: &AppliedState) -> Result<(), Error> {
@@ -558,7 +567,9 @@ impl Node {
     async fn empty_log(&self, id: GroupId) -> Result<(), Error> {
         let log = &self.env.log;
         let state = log.state(id);
-        wait_for(|done| tombstone::raise(log, id, state.last, done)).await?;
+        if !planted!(TombstoneNotWritten) {
+            wait_for(|done| tombstone::raise(log, id, state.last, done)).await?;
+        }
         if let Some(vote) = state.vote.and_then(|bytes| decode_vote(bytes).ok()) {
             // Keep the vote, but mark it as uncommitted. Otherwise a future replica of this group would treat the node
             // that received the vote as its leader.

@@ -5,12 +5,14 @@
 //! election timer runs only while its leader is unknown or silent, which is when an election may be needed.
 //!
 //! # Contract
-//! - A leader sends a heartbeat every [`crate::RaftConfig::heartbeat`], or pulses while it sleeps (`sleep.rs`).
+//! - A leader sends a heartbeat every [`crate::RaftConfig::heartbeat`], unless its group is idle. An idle group
+//!   *sleeps*, and its leader sends cheaper *pulses* instead (`sleep.rs`).
 //! - On a LAN, the timer of an awake follower is always running before an election can become due. The ticker looks at
 //!   each group at least once per pulse interval, and twice per heartbeat interval once its leader is overdue. An
-//!   election is not due until the lease and the election timeout have passed, which last longer than both together.
-//! - Starting the timer later postpones the election. That happens on a starved node, with a distant leader, and after
-//!   a pulse, of which openraft knows nothing.
+//!   election is not due until the lease and the election timeout have passed, which takes longer than those two
+//!   intervals together.
+//! - Starting the timer later postpones the election. That happens on purpose if the node is overloaded, if the leader
+//!   is far away, and after a pulse, because openraft does not see pulses.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -205,7 +207,8 @@ impl Group {
 
     /// Runs the election timer only if an election may become due. Returns whether the leader is unknown or overdue.
     fn update_election_timer(&self) -> bool {
-        let (leadership, contact) = (*self.inner.leadership.borrow(), &self.inner.leader_contact);
+        let leadership = *self.inner.leadership.borrow();
+        let contact = &self.inner.leader_contact;
         let config = &self.inner.config;
         let is_silent = contact.append.elapsed() >= config.heartbeat * 3 / 2
             && !contact.pulse.is_within(config.pulse_interval() + config.heartbeat / 2);

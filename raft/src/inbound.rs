@@ -1,8 +1,10 @@
-//! Handles requests from replicas on other nodes.
+//! Handles requests from replicas on other nodes. The peer transport passes each request to [`Groups::handle`], which
+//! decodes it (`frame.rs`), makes our own safety checks, and passes it on to openraft or to the snapshot receiver.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use bristlecone_runtime::planted;
 use bristlecone_storage::fatal::FatalError;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -82,17 +84,16 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
     if vote.leader_id.node_id != from || !vote.committed || !consecutive(previous, &entries) {
         return Err(Status::Malformed);
     }
-    if group.is_suspended() {
+    if group.is_suspended() && !planted!(SuspendedReplicaAcknowledges) {
         return Err(Status::Suspended);
     }
-    if is_forked(
-        group,
-        &vote,
-        previous.into_iter().chain(entries.iter().map(|entry| entry.log_id)),
-    ) || (!entries.is_empty() && group.inner.refuses_entries.load(Ordering::Relaxed))
-    {
+
+    let leader_log = previous.into_iter().chain(entries.iter().map(|entry| entry.log_id));
+    let refuses_entries = !entries.is_empty() && group.inner.refuses_entries.load(Ordering::Relaxed);
+    if is_forked(group, &vote, leader_log) || refuses_entries {
         return Err(Status::Stopped);
     }
+
     let request = AppendEntriesRequest {
         vote,
         prev_log_id: previous,
@@ -105,6 +106,7 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
         .append_entries(request)
         .await
         .map_err(|_| Status::Stopped)?;
+
     let (outcome, higher_vote) = match response {
         Ok(_) => (AppendResponse::ACCEPTED, None),
         Err(AppendError::Conflict { log_id: _, hint: _ }) => (AppendResponse::CONFLICT, None),
@@ -130,7 +132,9 @@ fn is_forked(group: &Group, vote: &Vote, mut ids: impl Iterator<Item = LogId>) -
     // Within one log, ids grow with the index.
     let contradiction = ids.find(|id| id.cmp(&applied) != id.index.cmp(&applied.index));
     // A deposed leader may well have other entries.
-    if let Some(id) = contradiction.filter(|_| local_vote(group).0.is_none_or(|own| own.leader_id <= vote.leader_id)) {
+    if let Some(id) = contradiction
+        && local_vote(group).0.is_none_or(|own| own.leader_id <= vote.leader_id)
+    {
         group.inner.forked_at.get_or_init(|| id.index);
     }
     group.forked_at().is_some()
@@ -163,6 +167,7 @@ async fn vote(node: &Node, group: &Group, body: Bytes, pre: bool) -> Result<Byte
         };
         return Ok(frame::response(&response));
     }
+
     let request = VoteRequest {
         vote: candidate,
         last_log_id,
@@ -187,7 +192,7 @@ async fn transfer(group: &Group, body: Bytes) -> Result<Bytes, Status> {
     let rpc: TransferRequest = decode(body)?;
     let from = rpc.from.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
     let rejection = if group.is_suspended() {
-        "suspended".to_string()
+        "the replica is suspended".to_string()
     } else {
         let request = TransferLeaderRequest::new(from, rpc.to, rpc.last.as_ref().map(types::log_id_from));
         let response = group

@@ -1,4 +1,5 @@
-//! Membership changes and leadership transfers.
+//! Membership changes and leadership transfers of a [`Group`]. The node's reconciler calls these methods on the leader,
+//! to make the group match the metadata.
 //!
 //! # Contract
 //! - Only one change runs at a time.
@@ -102,7 +103,11 @@ impl Group {
         let metrics = self.inner.core.server_metrics();
         let metrics = metrics.borrow_watched();
         let configs = metrics.membership_config.membership().get_joint_config();
-        configs.last().filter(|_| configs.len() > 1).cloned()
+        if configs.len() > 1 {
+            configs.last().cloned()
+        } else {
+            None
+        }
     }
 
     /// Removes a voter or a learner.

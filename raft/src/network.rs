@@ -376,7 +376,7 @@ impl Client {
     ) -> Rpc<VoteResponse<TypeConfig>> {
         // A candidate votes for itself, so the tombstone applies to its own log as well.
         if tombstone::forbids(&self.link.log, self.link.shared.group, rpc.last_log_id) {
-            let error = "this replica lacks entries that it once acknowledged, so it does not campaign";
+            let error = "this replica is missing entries that it once acknowledged, so it does not campaign";
             return Err(RPCError::Unreachable(Unreachable::from_string(error)));
         }
         let message = frame::VoteRequest {
@@ -439,7 +439,7 @@ impl Client {
         responses
             .iter()
             .flatten()
-            .any(|it| it.is_cold && it.last.as_ref().map(types::log_id_from) > last)
+            .any(|response| response.is_cold && response.last.as_ref().map(types::log_id_from) > last)
     }
 }
 
@@ -457,7 +457,7 @@ pub(crate) fn encode_append(shared: &Shared, request: &AppendEntriesRequest<Type
 /// Converts the response to an append of the entries after `previous`, up to `last`, to openraft's type.
 ///
 /// # Errors
-/// The outcome is unknown, lacks its vote, or is a conflict with the start of the log.
+/// The outcome is unknown, is missing its vote, or is a conflict with the start of the log.
 pub(crate) fn append_result(
     to: NodeId,
     response: &AppendResponse,

@@ -1,20 +1,23 @@
 //! Decides when a leader sends entries and commit indexes to one replica, so that a commit costs few messages.
+//! `pipeline.rs` asks it before each request.
 //!
 //! A commit needs only a quorum. A replica whose acknowledgement arrives after the commit did not contribute to it, and
 //! is *deferred*: for [`RaftConfig::deferral_delay`] it is sent nothing, and then it gets all new entries in one
-//! request, which costs it one sync. That request races with the other replicas, so the fastest ones end up serving
-//! the commits. An idle group has no deferred replica.
+//! request, which costs it one sync. That request races with the other replicas, so the fastest replicas end up forming
+//! the quorum. An idle group has no deferred replica.
 //!
 //! The other replicas learn of commits once per [`RaftConfig::commit_delay`], so they apply many entries in one write.
 //!
 //! # Contract
-//! - Pacing only delays requests and understates the commit index. Raft is safe under both, because to a replica they
-//!   look like a slow network. Only a replica's own response counts towards a commit or a read barrier.
-//! - A deferral ends on a timer that nothing extends. So if a replica that serves the commits fails or stalls, a commit
+//! - Pacing only delays requests and *understates* the commit index, which means that it sends an older one. Raft is
+//!   safe under both, because to a replica they look like a slow network. Only a replica's own response counts towards
+//!   a commit or a read barrier.
+//! - A deferral ends on a timer that nothing extends. So if a replica in the current quorum fails or stalls, a commit
 //!   or barrier waits at most one `deferral_delay` longer, and the deferred replica takes over.
-//! - For [`STALL_MEMORY`] after a replica has stalled, no other one is deferred. A replica that is starved of CPU
-//!   time wins some races between its stalls, and would otherwise delay a commit with each of them.
-//! - A commit index is understated only in a request whose own commit will cause another request.
+//! - For [`STALL_MEMORY`] after a replica has stalled, no other replica is deferred. An overloaded replica is sometimes
+//!   the fastest between its stalls. If the others were then deferred, each of its stalls would delay a commit.
+//! - A commit index is understated only in a request that has uncommitted entries. Their commit causes another request,
+//!   so the replica always learns the latest index in the end.
 //! - [`RaftConfig::prompt_group`] has no deferral, and its commit index is never understated.
 
 use std::pin::Pin;
@@ -183,7 +186,9 @@ impl Pacer {
             return self.announced;
         }
         if is_due || last <= committed {
-            (self.announced, self.announce_at, self.unannounced_bytes) = (committed, now + self.announce_delay, 0);
+            self.announced = committed;
+            self.announce_at = now + self.announce_delay;
+            self.unannounced_bytes = 0;
         }
         self.announced
     }

@@ -1,11 +1,13 @@
-//! Pipelines append requests to one replica: several are in flight, and responses are processed in order.
+//! Pipelines append requests to one replica: several are in flight, and responses are processed in order. `network.rs`
+//! creates a pipeline for each stream of requests that openraft opens.
 //!
 //! # Contract
-//! - Requests are sent when `pacing.rs` allows it. While a replica is deferred, none is taken from openraft, which
-//!   then puts all new entries into the next one.
-//! - A response is never credited to a request that was created after its own, because openraft takes the creation time
-//!   as proof of leadership, also for read barriers. This relies on openraft, which credits the earliest of the
-//!   requests that end at one log id. The test `responses_from_before_a_read_barrier_do_not_confirm_it` checks that.
+//! - Requests are sent when `pacing.rs` allows it. While a replica is deferred, the pipeline takes no request from
+//!   openraft, so openraft collects all new entries in the next request.
+//! - A response must never count for a request that was created later than the request it answers. openraft treats a
+//!   response as proof that this node was the leader when the request was created, and read barriers depend on that. If
+//!   several requests end at the same log id, we rely on openraft to match a response with the earliest. The test
+//!   `responses_from_before_a_read_barrier_do_not_confirm_it` checks that.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -46,7 +48,7 @@ pub(crate) struct Pipeline<S> {
     pacer: Pacer,
     in_flight: VecDeque<InFlight>,
     bytes_in_flight: usize,
-    /// A delayed request without entries. It is dropped if another request follows, because that one also carries a
+    /// A delayed request without entries. It is dropped if another request follows, because every request carries a
     /// commit index.
     delayed: Option<Request>,
     delay_timer: Option<Pin<Box<Sleep>>>,

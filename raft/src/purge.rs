@@ -1,13 +1,14 @@
-//! Decides when to flush the state store and how far each group's log can be purged.
+//! Decides when to flush the state store and how far each group's log can be purged. The background task
+//! `flush_and_purge` in `groups.rs` calls it.
 //!
 //! # Contract
 //! A group's log is purged up to the lowest of these indexes:
 //! - The durable applied index. It is read back from the store, not assumed.
 //! - The last index of any snapshot that is being sent.
 //! - The index up to which a backup has stored the log (`shipping.rs`).
-//! - The index of the slowest replica, while its entries are cheaper to send than a snapshot and the disk has room.
-//!   A replica that responds may lag by more, and by yet more for a while after its snapshot. The leader tells the
-//!   followers this index, so that the next leader has the entries too.
+//! - The index of the slowest replica, while its entries are cheaper to send than a snapshot and the disk has room. The
+//!   allowed lag is larger for a replica that responds, and larger still for a while after it has received a snapshot.
+//!   The leader tells the followers this index, so that the next leader has the entries too.
 //! - An index that keeps the most recent entries, so that a replica can catch up after a short outage. This margin is
 //!   limited by size and by age.
 
@@ -210,7 +211,10 @@ fn target(
     if let Some(index) = group.inner.shared.kept_after() {
         upto = upto.min(index);
     }
-    Some(upto.min(group.inner.kept_for_backup.load(Ordering::Relaxed)))
+    if !planted!(EntriesPurgedBeforeBackup) {
+        upto = upto.min(group.inner.kept_for_backup.load(Ordering::Relaxed));
+    }
+    Some(upto)
 }
 
 /// Returns the index after which this node keeps the entries for other replicas.

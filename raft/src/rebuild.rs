@@ -1,15 +1,18 @@
-//! Fills a new state store with the rows of a node's groups, while none of them is open.
+//! Fills a new state store with the rows of a node's groups, while none of them is open. The node's self-repair uses it
+//! to replace a corrupt store.
 //!
 //! # Contract
 //! - A group's rows come from the node's previous store or from any other replica; no leader is needed. They are
 //!   accepted only if they are at or after the point to which the local log is purged, so the log supplies the rest.
-//! - The log's entries are never changed: a commit may rest on this node's copy of them.
-//! - A vote is never lowered. It is raised to the source's, so that this node rejects a deposed leader whose entries
-//!   contradict the new rows. That is durable before the rows are.
-//! - Sources may be on different sides of a split. A parent's rows from before it are refused if the child's are there,
-//!   and are otherwise discarded when those arrive, after which the parent is missing again.
-//! - A split that the other replicas have lost is only reported ([`Rebuild::lost_split`]). Its child has a log here.
-//! - Each group is installed atomically and durably, so a rebuild that starts again keeps the complete ones.
+//! - The log's entries are never changed: this node may be part of the quorum that committed them.
+//! - A vote is never lowered. It is raised to the vote of the replica that sent the rows, so that this node rejects a
+//!   deposed leader whose entries contradict the new rows. The vote is durable before the rows are.
+//! - One source may have applied a split that another has not. The parent's rows from before the split include the
+//!   child's slots, so they are refused if the child is already installed. If the child arrives later, they are
+//!   discarded, and the parent must be fetched again.
+//! - If this node has applied a split that the other replicas have lost, the rebuild cannot finish, because the local
+//!   log has entries of a child that exists nowhere else. [`Rebuild::lost_split`] reports this.
+//! - Each group is installed atomically and durably, so a rebuild that starts again keeps the groups that are complete.
 //! - Groups that are complete are served to other nodes, so nodes that rebuild at the same time can help each other.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -190,7 +193,7 @@ impl Rebuild {
                     return Err(Status::NoSuchGroup);
                 }
                 received_requests.fetch_add(1, Ordering::Relaxed);
-                if self.lacks_split(group, &open) {
+                if self.has_lost_split(group, &open) {
                     self.inner.lost_split.get_or_init(|| group);
                 }
                 self.discard_ancestor(open.extent).await.map_err(|_| Status::Stopped)?;
@@ -241,8 +244,12 @@ impl Rebuild {
             Ok(raw) => match frame::decode_response::<SnapshotResponse>(raw) {
                 Ok(response) if response.rejection.is_empty() => {}
                 Ok(response) => return Err(Error::Rejected(response.rejection)),
-                Err(Status::NoSuchGroup) => return Err(Error::Rejected("it has no sound replica".to_string())),
-                Err(status) => return Err(Error::Busy(format!("it responded with {status:?}"))),
+                Err(Status::NoSuchGroup) => {
+                    return Err(Error::Rejected(
+                        "the node has no sound replica of the group".to_string(),
+                    ));
+                }
+                Err(status) => return Err(Error::Busy(format!("the node responded with {status:?}"))),
             },
             Err(TransportError::Timeout) => self.wait_while_receiving().await,
             Err(error @ TransportError::Unreachable) => return Err(Error::Busy(error.to_string())),
@@ -312,11 +319,11 @@ impl Rebuild {
 
     /// Returns whether a snapshot is newer than the group's previous rows, and yet of a lower generation. That of a
     /// source that only lags is older.
-    fn lacks_split(&self, group: GroupId, open: &SnapshotOpen) -> bool {
+    fn has_lost_split(&self, group: GroupId, open: &SnapshotOpen) -> bool {
         let offered = open
             .state
             .as_ref()
-            .and_then(|state| AppliedState::from_records(state, open.extent));
+            .and_then(|state| AppliedState::from_records(state, open.extent).ok());
         let previous = self.inner.previous.lock();
         let (Some(offered), Some(own)) = (offered, previous.get(&group)) else {
             return false;

@@ -1,15 +1,16 @@
-//! How waits grow with the distance between nodes.
+//! Measures the round-trip time to other nodes, and says how much longer each timeout must be in a cluster that spans
+//! regions. The peer transport records the samples.
 //!
 //! # Contract
-//! Every constant that waits for another node has a value that suits a LAN, to which its user adds an allowance of
-//! some round trips. [`RoundTrip::allowance`] lists them all. Safety depends on none of them.
+//! Every timeout for another node has a value that suits a LAN. The code that uses it adds an *allowance* of a few
+//! round trips. [`RoundTrip::allowance`] lists all allowances. Safety does not depend on any of them.
 //!
 //! The round trip to a peer is the fastest response to a heartbeat, pulse or vote in the last 15 to 30 seconds. Load
 //! and jitter only add to a sample, so the minimum measures the distance, and the allowances cover the rest. It counts
 //! as zero below 5 ms, and as 250 ms at most.
 //!
-//! The heartbeat interval and the lease do not grow. Distance delays all heartbeats alike, and up to that limit each is
-//! acknowledged while the lease from the previous one lasts.
+//! The heartbeat interval and the lease do not grow. Distance delays all heartbeats alike, and with a round trip of up
+//! to 250 ms, each heartbeat is acknowledged before the lease from the previous heartbeat expires.
 
 use std::time::Duration;
 
@@ -45,7 +46,7 @@ pub enum Wait {
     SoftStartLease,
     /// How long a soft start waits for its task's completion before it is persisted.
     SoftStartPersistence,
-    /// The age of a peer's clock reading on arrival.
+    /// The age of a peer's heartbeat on arrival.
     Heartbeat,
 }
 

@@ -1,4 +1,6 @@
-//! The state that the components of one group share, mainly its applied state and the rows that store it.
+//! The state that the log store, the state machine and the network of one group share. Most of it is the *applied
+//! state*: the last applied log id, the membership, the cursor and the group's slots. This module also reads and
+//! encodes the two rows in which the applied state is stored.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -74,6 +76,15 @@ pub(crate) struct AppliedState {
     pub extent: Option<record::Extent>,
 }
 
+/// Why a stored or received `GroupState` cannot be used.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum InvalidState {
+    #[error("the required field {0} is missing")]
+    MissingField(&'static str),
+    #[error("a voter in GroupState.membership is not a member")]
+    UnknownVoter,
+}
+
 impl Shared {
     /// Loads the group's state. Returns `None` if the store has no such group.
     pub fn load(
@@ -143,10 +154,10 @@ impl Shared {
         let Some(row) = row else {
             return Ok(SnapshotMeta::default());
         };
-        let state = record::GroupState::decode(row).map_err(|_| corrupt(self.group))?;
+        let state = record::GroupState::decode(row).map_err(|error| corrupt(self.group, error))?;
         Ok(SnapshotMeta {
             last_log_id: state.applied.as_ref().map(types::log_id_from),
-            last_membership: membership_of(&state).ok_or_else(|| corrupt(self.group))?,
+            last_membership: membership_of(&state).map_err(|error| corrupt(self.group, error))?,
         })
     }
 
@@ -163,12 +174,10 @@ impl Shared {
 
     /// Returns the highest index that may be purged while the current snapshots are being sent.
     pub fn kept_after(&self) -> Option<u64> {
-        self.kept
-            .lock()
-            .values()
-            .min()
-            .copied()
-            .filter(|_| !planted!(LogPurgedDuringSnapshot))
+        if planted!(LogPurgedDuringSnapshot) {
+            return None;
+        }
+        self.kept.lock().values().min().copied()
     }
 
     pub fn needed_after(&self) -> u64 {
@@ -234,19 +243,20 @@ impl AppliedState {
         let Some(state) = rows.get(&keys::group_state(group)).map_err(Error::storage)? else {
             return Ok(None);
         };
-        let state = record::GroupState::decode(state).map_err(|_| corrupt(group))?;
+        let state = record::GroupState::decode(state).map_err(|error| corrupt(group, error))?;
         let extent = match rows.get(&keys::group_extent(group)).map_err(Error::storage)? {
-            Some(row) => Some(record::Extent::decode(row).map_err(|_| corrupt(group))?),
+            Some(row) => Some(record::Extent::decode(row).map_err(|error| corrupt(group, error))?),
             None => None,
         };
-        Ok(Some(Self::from_records(&state, extent).ok_or_else(|| corrupt(group))?))
+        let applied = Self::from_records(&state, extent).map_err(|error| corrupt(group, error))?;
+        Ok(Some(applied))
     }
 
-    pub fn from_records(state: &record::GroupState, extent: Option<record::Extent>) -> Option<Self> {
-        Some(Self::new(
+    pub fn from_records(state: &record::GroupState, extent: Option<record::Extent>) -> Result<Self, InvalidState> {
+        Ok(Self::new(
             state.applied.as_ref().map(types::log_id_from),
             membership_of(state)?,
-            state.cursor.unwrap_or_default(),
+            state.cursor.ok_or(InvalidState::MissingField("GroupState.cursor"))?,
             extent,
         ))
     }
@@ -336,15 +346,37 @@ pub(crate) fn group_rows(group: GroupId, applied: &AppliedState) -> Batch {
     batch.finish().expect("two short rows are within the batch limits")
 }
 
-fn membership_of(state: &record::GroupState) -> Option<StoredMembership> {
-    match &state.membership {
-        Some(record) => types::stored_membership_from(record),
-        None => Some(StoredMembership::default()),
-    }
+fn membership_of(state: &record::GroupState) -> Result<StoredMembership, InvalidState> {
+    let membership = state
+        .membership
+        .as_ref()
+        .ok_or(InvalidState::MissingField("GroupState.membership"))?;
+    types::stored_membership_from(membership).ok_or(InvalidState::UnknownVoter)
 }
 
-fn corrupt(group: GroupId) -> Error {
+fn corrupt(group: GroupId, cause: impl std::error::Error) -> Error {
     Error::Storage(FatalError::other(format!(
-        "the rows of group {group} cannot be decoded"
+        "the rows of group {group} cannot be decoded: {cause}"
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_without_its_cursor_or_membership_is_rejected() {
+        let error_of = |state: &record::GroupState| AppliedState::from_records(state, None).err();
+        let mut state = AppliedState::default().to_record();
+        assert_eq!(error_of(&state), None);
+
+        state.cursor = None;
+        assert_eq!(error_of(&state), Some(InvalidState::MissingField("GroupState.cursor")));
+
+        state.membership = None;
+        assert_eq!(
+            error_of(&state),
+            Some(InvalidState::MissingField("GroupState.membership"))
+        );
+    }
 }

@@ -1,4 +1,5 @@
-//! Gives a backup access to a replica's committed entries, and keeps them until it has stored them.
+//! Lets the backup agent read a replica's committed entries, and keeps those entries from being purged until the backup
+//! has stored them.
 
 use std::sync::atomic::Ordering;
 
@@ -29,8 +30,8 @@ impl Group {
     }
 
     /// Returns consecutive applied entries, each an encoded `raft.v1.Entry`, from the one after `after` to at most
-    /// `up_to`. The first entry is included even if it exceeds `bytes_max`. Returns `None` if this replica lacks that
-    /// entry, because it was purged or was covered by a snapshot.
+    /// `up_to`. The first entry is included even if it exceeds `bytes_max`. Returns `None` if this replica does not
+    /// have that entry, because it was purged or was covered by a snapshot.
     ///
     /// # Errors
     /// - [`Error::Busy`]: this replica has not applied the first entry yet.
@@ -46,7 +47,9 @@ impl Group {
         let applied = self.inner.shared.with_applied(|applied| applied.log_id);
         let log = self.inner.log.state(self.id());
         if log.last.as_ref().map(crate::types::log_id_from) < applied {
-            return Err(Error::Busy("the log is behind the rows".to_string()));
+            return Err(Error::Busy(
+                "the replica's log has not caught up with its snapshot yet".to_string(),
+            ));
         }
         match self.inner.log.fetch(self.id(), first..last + 1, bytes_max).await {
             Ok(entries) if entries.first().is_some_and(|entry| entry.id.index == first) => {

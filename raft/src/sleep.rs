@@ -1,4 +1,5 @@
-//! Sleeping groups: an idle leader replaces its heartbeats with one entry in a *pulse*.
+//! Lets idle groups *sleep*, so that they cost almost no messages or CPU time. The leader of a sleeping group sends no
+//! heartbeats. Instead, the ticker in `heartbeat.rs` lists the group in a periodic message called a *pulse*.
 //!
 //! A node sends a peer one pulse for all the sleeping groups that they share. It names each group's last entry. The
 //! peer confirms a group if it follows that leader and has applied that entry. Neither node involves openraft.
@@ -10,7 +11,7 @@
 //!   confirm a pulse, for whatever reason. So a group with a fault is awake, and openraft deals with the fault.
 //! - A pulse only postpones elections. It counts towards no commit, lease or read barrier, so safety does not depend
 //!   on it. The lease expires during sleep, and the first proposal waits for a round of heartbeats to renew it.
-//! - A read barrier sends its own round of heartbeats, after which the group sleeps on.
+//! - A read barrier sends its own round of heartbeats, after which the group continues to sleep.
 //! - While pulses are confirmed, a replica refuses votes, as it does during a lease.
 
 use std::collections::BTreeMap;
@@ -231,7 +232,7 @@ impl Group {
             state.is_asleep = true;
             state.confirmed.clear();
         }
-        last.filter(|_| state.is_asleep)
+        if state.is_asleep { last } else { None }
     }
 
     /// Returns whether this node leads as a voter, and every member has the entry `last` and responds.
@@ -259,7 +260,8 @@ impl Group {
 
     /// Records contact with the leader `from`, and returns true, if a heartbeat would tell this replica nothing.
     fn confirm_pulse(&self, from: NodeId, last: LogId) -> bool {
-        let (leadership, contact) = (*self.inner.leadership.borrow(), &self.inner.leader_contact);
+        let leadership = *self.inner.leadership.borrow();
+        let contact = &self.inner.leader_contact;
         let is_current = leadership.leader == Some(from)
             && leadership.term == last.leader_id.term
             && self.inner.shared.with_applied(|applied| applied.log_id) == Some(last)

@@ -1,4 +1,6 @@
-//! Exports, receives and installs the snapshots of this node's groups.
+//! Exports, receives and installs the snapshots of this node's groups. `inbound.rs` and `rebuild.rs` pass it the
+//! received chunks, and `snapshot_send.rs` is the sending side. It also records which slots each group holds on this
+//! node, so that a snapshot never overwrites the rows of another group.
 //!
 //! # Contract
 //! A snapshot is a set of files with the rows of the group's slots and the group's own rows. It is exported from one
@@ -48,6 +50,8 @@ pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// An export stops if less than this is free, or less than a quarter of a small disk's reserve.
 const EXPORT_FREE_BYTES_MIN: u64 = 8 << 20;
+
+const NO_SUCH_TRANSFER: &str = "the receiver has no such transfer; it has restarted, or has abandoned the snapshot";
 
 /// The content of a snapshot, as passed through openraft.
 #[derive(Debug)]
@@ -147,7 +151,7 @@ impl Drop for Staging {
 }
 
 fn staging_error(error: io::Error) -> Error {
-    Error::Storage(FatalError::of(&error).context("staging directory"))
+    Error::Storage(FatalError::of(&error).context("cannot use the staging directory for snapshots"))
 }
 
 impl Snapshots {
@@ -269,9 +273,16 @@ impl Snapshots {
 
     /// Starts receiving a snapshot. Aborts any other transfer for the same group.
     pub fn open(&self, group: GroupId, open: &SnapshotOpen) -> Result<(), String> {
-        let vote = open.vote.as_ref().map(types::vote_from).ok_or("no vote")?;
-        let state = open.state.as_ref().ok_or("no state")?;
-        let applied = AppliedState::from_records(state, open.extent).ok_or("state cannot be decoded")?;
+        let vote = open
+            .vote
+            .as_ref()
+            .map(types::vote_from)
+            .ok_or("the required field SnapshotOpen.vote is missing")?;
+        let state = open
+            .state
+            .as_ref()
+            .ok_or("the required field SnapshotOpen.state is missing")?;
+        let applied = AppliedState::from_records(state, open.extent).map_err(|error| error.to_string())?;
         self.require_free(group, &applied)?;
         self.require_room_to_receive(open.estimated_bytes)?;
         let mut incoming = self.incoming.lock();
@@ -285,33 +296,27 @@ impl Snapshots {
             incoming.retain(|_, transfer| now - transfer.touched < IDLE_TIMEOUT);
         }
         if incoming.len() >= self.incoming_max {
-            return Err("busy with other snapshots".to_string());
+            return Err("the receiver is busy with other snapshots".to_string());
         }
         let staging = self.new_staging("in", group).map_err(|error| error.to_string())?;
-        let transfer = open.transfer;
-        let files = Vec::new();
-        let has_more_files = true;
-        let at = (0, 0);
-        let touched = now;
-        let writing = Arc::default();
         let opened = Incoming {
-            transfer,
+            transfer: open.transfer,
             vote,
             applied,
-            files,
-            has_more_files,
-            at,
+            files: Vec::new(),
+            has_more_files: true,
+            at: (0, 0),
             crc: 0,
             staging,
-            touched,
-            writing,
+            touched: now,
+            writing: Arc::default(),
         };
         incoming.insert(group, opened);
         Ok(())
     }
 
-    /// Fails if a snapshot clearly does not fit, so that it does not fill the disk again and again. Its size may be half
-    /// of the estimate, which includes the sender's garbage.
+    /// Fails if a snapshot clearly does not fit, so that it does not fill the disk again and again. Its size may be
+    /// half of the estimate, which includes the sender's garbage.
     fn require_room_to_receive(&self, estimated_bytes: u64) -> Result<(), String> {
         if estimated_bytes == 0 {
             return Ok(());
@@ -331,7 +336,10 @@ impl Snapshots {
         if crc32c::crc32c(&bytes) != chunk.crc {
             return Err("chunk checksum mismatch".to_string());
         }
-        let at = (usize::try_from(chunk.file).map_err(|_| "no such file")?, chunk.offset);
+        let at = (
+            usize::try_from(chunk.file).map_err(|_| "the chunk belongs to no announced file")?,
+            chunk.offset,
+        );
         let writing = Arc::clone(&find(&mut self.incoming.lock(), group, chunk.transfer)?.writing);
         // A task that has used up its budget would yield before it has joined the queue.
         let _writing = tokio::task::unconstrained(writing.lock()).await;
@@ -385,10 +393,11 @@ impl Snapshots {
             let mut incoming = self.incoming.lock();
             let found = find(&mut incoming, group, transfer)?;
             found.skip_full_files();
-            if found.has_more_files || found.at != (found.files.len(), 0) {
-                return Err("files are missing".to_string());
+            let is_complete = !found.has_more_files && found.at == (found.files.len(), 0);
+            if !is_complete && !planted!(PartialSnapshotInstalled) {
+                return Err("the snapshot is incomplete: files are missing".to_string());
             }
-            incoming.remove(&group).ok_or("no such transfer")?
+            incoming.remove(&group).ok_or(NO_SUCH_TRANSFER)?
         };
         self.require_free(group, &taken.applied)?;
         let vfs = self.vfs.clone();
@@ -569,14 +578,17 @@ impl Incoming {
             return Err("a chunk is missing".to_string());
         }
         let number = at.0;
-        if let Some(head) = chunk.head.filter(|_| self.has_more_files && number == self.files.len()) {
+        if self.has_more_files
+            && number == self.files.len()
+            && let Some(head) = chunk.head
+        {
             if number == FILES_MAX {
-                return Err(format!("more than {FILES_MAX} files"));
+                return Err(format!("the snapshot has more than {FILES_MAX} files"));
             }
             self.files.push(self.staging.file(number, &head));
             self.has_more_files = !chunk.is_last_file;
         }
-        let file = self.files.get(number).ok_or("no such file")?;
+        let file = self.files.get(number).ok_or("the chunk belongs to no announced file")?;
         let end = chunk.offset + bytes.len() as u64;
         let crc = crc32c::crc32c_append(self.crc, bytes);
         if end > file.bytes {
@@ -604,6 +616,9 @@ fn require_no_overlap(
     group: GroupId,
     extent: &record::Extent,
 ) -> Result<(), GroupId> {
+    if planted!(OverlappingSlotsAccepted) {
+        return Ok(());
+    }
     let taken = extents
         .iter()
         .find(|(other, held)| **other != group && overlap(held, extent));
@@ -614,5 +629,5 @@ fn find(incoming: &mut BTreeMap<GroupId, Incoming>, group: GroupId, transfer: u6
     incoming
         .get_mut(&group)
         .filter(|found| found.transfer == transfer)
-        .ok_or_else(|| "no such transfer".to_string())
+        .ok_or_else(|| NO_SUCH_TRANSFER.to_string())
 }

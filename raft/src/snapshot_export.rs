@@ -1,11 +1,11 @@
-//! Exports a snapshot one file at a time, so that its sender needs disk space for only one file.
+//! Exports a snapshot one file at a time for `snapshot_send.rs`, so that the sender needs disk space for only one file.
 //!
 //! # Contract
 //! - All files and the applied state come from one view of the store, which stays open until the export is dropped.
 //!   They are therefore the rows at one log id, however long the transfer takes.
 //! - A file is deleted when the next one is requested.
-//! - Open views need not keep the rows of a removed replica. So a file counts only if the replica still
-//!   exists, with the same slots, after the file was written.
+//! - The store may free the rows of a removed replica even while a view is open. So a file is used only if the replica
+//!   still exists, with the same slots, after the file was written.
 //! - The view and the retained log use more disk space over time. The export fails before the disk is full, which
 //!   releases both.
 
@@ -120,8 +120,8 @@ async fn run(
             let (file, rest) = view.export_part(&range, part).map_err(Error::storage)?;
             shared.require_holds(extent)?;
             range = rest;
-            number = number + 1;
-            total = total + file.bytes;
+            number += 1;
+            total += file.bytes;
             let is_last = range.is_empty() && ranges.peek().is_none();
             exported
                 .send(Part {

@@ -1,4 +1,5 @@
-//! Sends a snapshot to a replica: an open request, then the chunks, then a done request.
+//! Sends a snapshot to a replica: an open request, then the chunks, then a done request. A leader does this for a
+//! replica that needs purged entries. Any replica does it for a node that is rebuilding its state store.
 //!
 //! # Contract
 //! - The snapshot is *streamed*: each file is exported when the previous one has been sent (`snapshot_export.rs`).
@@ -13,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_raft_proto::record::SnapshotProgress;
+use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_storage::log::Log;
 use bristlecone_storage::state::SnapshotFile;
 use bristlecone_storage::vfs::{VfsFile, read_exact_at};
@@ -40,8 +42,11 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(20);
 /// How long a snapshot waits for other transfers to end. Its group's log cannot be purged meanwhile, whereas the next
 /// attempt begins at a later entry.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay after a failed request or transfer.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Repeats a request that got no response, until the receiver may have evicted the transfer.
+const REQUEST_RETRY: RetryPolicy =
+    RetryPolicy::constant("raft_snapshot_request", Duration::from_secs(1)).with_time_limit(IDLE_TIMEOUT);
+/// The pause after a failed transfer. openraft starts the next attempt.
+const TRANSFER_RETRY: RetryPolicy = RetryPolicy::constant("raft_snapshot", Duration::from_secs(1));
 
 /// Sends the group's current rows, waits until the receiver has installed them, and returns the receiver's vote.
 /// Dropping the future aborts the transfer.
@@ -58,7 +63,7 @@ pub(crate) async fn send(link: &Link, to: NodeId, vote: Vote) -> Result<Vote, Er
     } else {
         shared.meters.snapshot_send_failures.increment(1);
         // Back off, because each attempt repeats the expensive export.
-        sleep(RETRY_DELAY).await;
+        TRANSFER_RETRY.begin().pause().await;
     }
     sent
 }
@@ -70,11 +75,16 @@ pub(crate) async fn serve_fetch(link: &Link, log: &Log, to: NodeId, fetch: Snaps
     let applied = shared.applied().index();
     if applied < fetch.index_min {
         return Err(format!(
-            "its replica is at entry {applied}, but entry {} is needed",
+            "the node's replica is at entry {applied}, but entry {} is needed",
             fetch.index_min
         ));
     }
-    let _permit = link.snapshots.sends.acquire().await.map_err(|_| "it is stopping")?;
+    let _permit = link
+        .snapshots
+        .sends
+        .acquire()
+        .await
+        .map_err(|_| "the node is stopping")?;
     // If this replica leads, the receiver can then catch up without a second snapshot.
     let _kept = shared.keep_log_after(applied);
     let mut transfer = Transfer::new(link, to, fetch.transfer);
@@ -84,7 +94,7 @@ pub(crate) async fn serve_fetch(link: &Link, log: &Log, to: NodeId, fetch: Snaps
         .state(shared.group)
         .vote
         .and_then(|bytes| decode_vote(bytes).ok())
-        .ok_or("it has no vote")?;
+        .ok_or("the node's replica has no stored vote")?;
     transfer
         .send_rows(&vote, export)
         .await
@@ -259,19 +269,21 @@ impl<'l> Transfer<'l> {
     async fn step(&self, request: Bytes, wait: Duration) -> Result<(SnapshotResponse, Duration), Error> {
         let group = self.link.shared.group;
         // An installation can take minutes, so count from the first failure and not from the first attempt.
-        let mut interrupted: Option<Instant> = None;
+        let mut retries = None;
         loop {
             let began = Instant::now();
-            match call(self.link, self.to, request.clone(), wait).await {
-                Err(error) if interrupted.is_none_or(|at| at.elapsed() < IDLE_TIMEOUT) => {
-                    if interrupted.is_none() {
-                        interrupted = Some(Instant::now());
-                        tracing::info!(group, peer = self.to, %error, "snapshot transfer interrupted; will resume");
-                    }
-                    sleep(RETRY_DELAY).await;
+            let outcome = call(self.link, self.to, request.clone(), wait).await;
+            if let Err(error) = &outcome {
+                let retries = retries.get_or_insert_with(|| {
+                    tracing::info!(group, peer = self.to, %error, "snapshot transfer interrupted; will resume");
+                    REQUEST_RETRY.begin()
+                });
+                if retries.has_next() {
+                    retries.pause().await;
+                    continue;
                 }
-                outcome => return Ok((accepted(self.to, outcome)?, began.elapsed())),
             }
+            return Ok((accepted(self.to, outcome)?, began.elapsed()));
         }
     }
 }

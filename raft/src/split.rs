@@ -1,17 +1,21 @@
-//! Splits: one entry gives the upper slots of a group, the *parent*, to a new group on the same nodes, the *child*.
+//! Splits: one entry gives the upper slots of a group, the *parent*, to a new group on the same nodes, the *child*. The
+//! shard's actor proposes that entry with [`Group::split`]. Each replica applies it in `state_machine.rs`, and
+//! [`open_children`] then starts the child. A group's range of slots is called its *extent*.
 //!
 //! # Contract
 //! - A split moves no rows. One write stores the entry's mutations, both extents and the child's state.
-//! - It is accepted like a decision, and ends the parent's epoch. Both halves get the parent's generation plus one.
+//! - The entry must pass the same checks as any other (`cursor.rs`), and ends the parent's epoch. Both halves get the
+//!   parent's generation plus one.
 //! - The child's log begins after [`FIRST_LOG_ID`]. It inherits the members and the cursor, but has no epoch yet.
-//! - The result depends only on the entry, the cursor and the extent, so a replay without a membership agrees with the
-//!   replicas. A split is not proposed during a change of voters. If one overtakes it, the child's leader completes
-//!   that change as it would after a crash.
+//! - The result depends only on the entry, the cursor and the extent, so a restore, which replays the log without
+//!   knowing the members, gets the same result as the replicas. A split is not proposed during a change of voters. If
+//!   such a change still gets into the log first, the child's leader completes that change as it would after a crash.
 //! - A slot never has two owners on a node. A child's snapshot is refused until the local parent has applied the split,
 //!   or has installed a later snapshot, whose ingest also deletes the rows of the slots that it lost. So the child is
-//!   absent or empty when its split is applied. An empty one is adopted, and keeps its vote and its tombstone.
-//! - A split passes the backup's gate. If it is part of a cut, the parent's position has the narrower extent, so the
-//!   cut covers all slots only if the child's gate was closed too.
+//!   absent or empty when its split is applied. An existing empty replica becomes the child, and keeps its vote and its
+//!   tombstone.
+//! - Like any proposal, a split waits while a backup has paused the group. If a restore point includes the split, the
+//!   parent has only its remaining slots there. So the point covers all slots only if the child was paused too.
 //!
 //! | crash after | state on disk | recovery |
 //! | --- | --- | --- |
@@ -25,6 +29,7 @@ use std::time::Duration;
 
 use bristlecone_raft_proto::record;
 use bristlecone_runtime::planted;
+use bristlecone_runtime::retry::RetryPolicy;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -40,8 +45,8 @@ use crate::types::StoredMembership;
 
 /// How often the parent's leader asks whether a quorum has opened the child.
 const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(5);
-/// How long a child that could not be opened waits for the next attempt.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Retries opening a child, for example until the disk has space to flush its rows.
+const OPEN_RETRY: RetryPolicy = RetryPolicy::constant("raft_open_child", Duration::from_secs(1));
 
 /// Where a group is split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,8 +68,9 @@ pub(crate) struct Halves {
 /// What the state machines of a node share with the task that opens children.
 #[derive(Debug, Default)]
 pub(crate) struct Splits {
-    /// Held while a group's own rows are created, loaded or deleted, because a split creates those of another group.
-    /// Its holder must not wait for a state machine.
+    /// Held while a group's `State` and `Extent` rows are created, loaded or deleted, because the parent's state
+    /// machine writes these rows for the child. To avoid a deadlock, never wait for a state machine while holding this
+    /// lock.
     pub group_rows: tokio::sync::Mutex<()>,
     /// The parent of each child that is stored but not open yet.
     unopened: watch::Sender<BTreeMap<GroupId, GroupId>>,
@@ -87,7 +93,9 @@ impl Group {
             if self.unfinished_voters().is_some() {
                 return Err(ProposeError::Rejected);
             }
+
             let applied = self.propose_as(Kind::Split(split), epoch, decision).await?;
+
             // The child has no quorum until the followers learn of the commit.
             for node in self.members().into_keys() {
                 self.inner.link.hurry(node);
@@ -105,6 +113,7 @@ impl Split {
         if self.cut <= extent.first_slot || self.cut >= extent.end_slot || self.child == extent.group_id {
             return None;
         }
+
         let generation = extent.generation.saturating_add(1);
         let end_slot = if planted!(ParentKeepsSlots) {
             extent.end_slot
@@ -114,7 +123,8 @@ impl Split {
         let child = Position {
             term: FIRST_LOG_ID.leader_id.term,
             index: FIRST_LOG_ID.index,
-            // The child's terms start over, so the parent's epoch would outrank its first ones.
+            // The child's terms start over, so the parent's epoch would be higher than the child's first epochs, and
+            // they would be rejected.
             cursor: record::Cursor {
                 term: 0,
                 restart: 0,
@@ -148,7 +158,7 @@ impl Halves {
 }
 
 impl Splits {
-    /// Has a child opened, once its rows are written.
+    /// Asks [`open_children`] to open a child whose rows have been written.
     pub fn open_later(&self, child: GroupId, parent: GroupId) {
         self.unopened.send_modify(|unopened| {
             unopened.insert(child, parent);
@@ -167,6 +177,7 @@ pub(crate) async fn open_children(groups: Groups) {
     let node = &groups.node;
     let unopened = &node.snapshots.splits.unopened;
     let mut changes = unopened.subscribe();
+    let mut retries = OPEN_RETRY.begin();
     loop {
         let next = changes
             .borrow_and_update()
@@ -177,6 +188,7 @@ pub(crate) async fn open_children(groups: Groups) {
             drop(changes.changed().await);
             continue;
         };
+
         let began = Instant::now();
         match open_child(node, child).await {
             Ok(group) => {
@@ -191,11 +203,12 @@ pub(crate) async fn open_children(groups: Groups) {
             Err(Error::NoSuchGroup(_)) => {}
             Err(reason @ (Error::Busy(_) | Error::NoRoom)) => {
                 tracing::debug!(group = child, %reason, "failed to open the child of a split; will retry");
-                sleep(RETRY_DELAY).await;
+                retries.pause().await;
                 continue;
             }
             Err(error) => return node.env.observer.fatal(Some(child), &error.into()),
         }
+
         unopened.send_modify(|unopened| {
             unopened.remove(&child);
         });
@@ -207,6 +220,7 @@ async fn open_child(node: &Node, id: GroupId) -> Result<Group, Error> {
     if let Some(group) = node.group(id).filter(|group| group.extent().is_some()) {
         return Ok(group);
     }
+
     node.require_room_to_flush()?;
     let empty = node.groups.write().remove(&id);
     if let Some(empty) = empty {

@@ -1,8 +1,10 @@
-//! Finds the replicas that take no entries, whether or not their nodes respond.
+//! Finds the replicas that have stopped accepting entries, even if their nodes still respond. The leader reports them
+//! in its group's status, so that they are not counted as redundancy.
 //!
 //! # Contract
-//! A replica is *stalled* while it lacks an entry of its leader and acknowledges none. The time is measured between
-//! observations, so it is never too long, however rarely they are made. It starts over under a new leader.
+//! A replica is *stalled* while it is behind its leader and acknowledges no further entry. A stall is measured from the
+//! first call that observes it, so infrequent calls can only underestimate it. The measurement starts over under a new
+//! leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +36,8 @@ impl Stalls {
         matched: &BTreeMap<NodeId, u64>,
         min: Duration,
     ) -> BTreeMap<NodeId, u64> {
-        let (mut behind, now) = (self.behind.lock(), Instant::now());
+        let mut behind = self.behind.lock();
+        let now = Instant::now();
         let continued = |(node, index): (&NodeId, &u64)| {
             let known = behind
                 .get(node)

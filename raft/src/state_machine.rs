@@ -3,9 +3,10 @@
 //! # Contract
 //! - Committed entries are written to the state store atomically with the group's `State` row (applied log id,
 //!   membership and cursor), so the rows always match the applied log id.
-//! - An entry that fails the checks in `cursor.rs`, or writes outside the extent, only advances the applied log id
-//!   and yields [`Outcome::Rejected`].
-//! - A split ends the write, which then also stores both extents and the child's state (`split.rs`).
+//! - An entry that fails the checks in `cursor.rs`, or writes outside the group's slots (its *extent*), only advances
+//!   the applied log id and yields [`Outcome::Rejected`].
+//! - Several entries normally share one write. A split is always the last entry of its write, which also stores the
+//!   extents of both halves and the child's state (`split.rs`).
 //! - An `Err` means that storage failed, or that an entry is corrupt or not understood. openraft stops the group. Such
 //!   an entry must not be rejected instead: a newer binary would apply it, and the replicas would diverge.
 //! - `build_snapshot` produces only metadata: the durable applied state, up to which the log may be purged.
@@ -124,6 +125,7 @@ impl StateMachine {
         pending.next.log_id = Some(entry.log_id);
         pending.entries += 1;
         pending.bytes += entry.encoded.len();
+
         let outcome = match entry.payload {
             Payload::Blank => Outcome::Nothing,
             Payload::Membership(membership) => {
@@ -161,6 +163,7 @@ impl StateMachine {
                 }
             }
         };
+
         if let Some(responder) = responder {
             pending.responders.push((responder, outcome));
         }
@@ -176,10 +179,12 @@ impl StateMachine {
         if pending.entries == 0 {
             return Ok(());
         }
+
         let began = Instant::now();
         let mut own = BatchBuilder::new();
         own.put(&self.state_key, &pending.next.to_row());
         pending.batches.push(own.finish().map_err(io::Error::other)?);
+
         let mut _group_rows = None;
         if let Some(halves) = &pending.halves {
             _group_rows = Some(self.snapshots.splits.group_rows.lock().await);
@@ -187,6 +192,7 @@ impl StateMachine {
             pending.batches.push(group_rows(self.shared.group, &pending.next));
             pending.batches.push(group_rows(halves.child.extent.group_id, &child));
         }
+
         let is_long = pending.batches.iter().map(Batch::len).sum::<usize>() > INLINE_ROWS_MAX;
         if is_long
             || !self
@@ -202,18 +208,22 @@ impl StateMachine {
                 .map_err(|error| self.failed(error))?;
         }
         self.shared.meters.apply_latency.record(began.elapsed());
+
         // Notify the observer first, so that a task that waits for an index sees the observer's updates.
         for (index, batch) in &pending.accepted {
             self.shared.observer.applied(self.shared.group, *index, batch);
         }
         self.shared.set_applied(pending.next);
-        // Only now may a snapshot of the child be installed, which the write would otherwise have overwritten.
+
+        // Giving the child its slots allows it to install a snapshot. This must come after the write above, which would
+        // otherwise overwrite that snapshot's rows.
         if let Some(Halves { parent, child }) = pending.halves {
             self.snapshots.divide(parent, child.extent);
             self.snapshots
                 .splits
                 .open_later(child.extent.group_id, self.shared.group);
         }
+
         for (responder, outcome) in pending.responders {
             responder.send(outcome);
         }
@@ -241,6 +251,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let is_hashed = self.shared.hashes.waits_for(entry.log_id.index);
             self.add_entry(&mut pending, entry, responder)
                 .map_err(|error| self.failed(error))?;
+
             let must_end = is_hashed || pending.halves.is_some();
             if must_end || pending.entries >= self.entries_max || pending.bytes >= self.bytes_max {
                 self.commit(pending).await?;
@@ -307,6 +318,7 @@ impl RaftSnapshotBuilder<TypeConfig> for MetadataSnapshotBuilder {
                 .await
                 .map_err(|error| self.shared.fail(FatalError::of(&error)))?;
         }
+
         let meta = match planted!(PurgeAboveFlushed) {
             true => self.shared.with_applied(AppliedState::meta),
             false => self

@@ -1,8 +1,9 @@
-//! Lists the records objects that a search has to read, ordered by their newest record, newest first.
+//! Lists the *records objects* (the archive's batches of visibility records) that a search or a deletion has to read.
+//! They are ordered by their newest record, newest first.
 //!
 //! # Contract
 //! Each call makes few requests, however large the archive is. Between calls, [`Candidates::frontier`] bounds the close
-//! times in all objects that have not been taken, so a search can stop anywhere and say how far it came.
+//! times in all objects that have not been taken, so a search can stop at any point and later continue from there.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;

@@ -1,14 +1,17 @@
-//! Deletes runs from an archive.
+//! Deletes runs from an archive at an operator's request.
+//!
+//! A *records object* holds the visibility records of many runs, so it has to be rewritten without the deleted runs. A
+//! *tombstone* is a small object that stops a cluster from archiving a deleted run again.
 //!
 //! # Contract
-//! A deletion can be repeated, and can run beside another one. No step loses the record of another run.
+//! A deletion can be repeated, and can run concurrently with other deletions. No step loses the record of another run.
 //!
 //! | Step | If the deletion is interrupted after it |
 //! | --- | --- |
 //! | Write a tombstone for each run | The runs can still be read, but a cluster does not upload them again |
-//! | Write each records object without the runs, and read it back | The other records are stored twice, which readers ignore |
+//! | Write each records object without the runs, and read it back | Other records exist twice, which readers ignore |
 //! | Delete the old records object | The runs are no longer listed |
-//! | Delete the runs' own objects | It is complete |
+//! | Delete the runs' own objects | The deletion is complete |
 
 use std::collections::{BTreeMap, BTreeSet};
 

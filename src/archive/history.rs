@@ -1,9 +1,12 @@
-//! Finds a run's history, and reads it one block at a time.
+//! Finds a run's history in an archive, and reads it one compressed block at a time.
+//!
+//! A history is usually one object. A very large history keeps its earlier events in further objects, called *parts*.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bristlecone_base::memory;
+use bristlecone_proto::Required;
 use bristlecone_proto::archive::header::Kind;
 use bristlecone_proto::archive::{Batches, Block, HistoryHeader};
 use bytes::Bytes;
@@ -176,7 +179,7 @@ impl History {
             .archive
             .read_layout(&key)
             .await?
-            .ok_or_else(|| Error::corrupt(&self.key, format!("it lacks {key}")))?;
+            .ok_or_else(|| Error::corrupt(&self.key, format!("its part {key} is missing")))?;
         let is_named =
             |header: &HistoryHeader| header.run.as_ref() == Some(&self.run) && header.next_event_id == ids.end;
         let first = layout.blocks.first().map(|(block, _)| block.first_event_id);
@@ -191,7 +194,10 @@ impl History {
                 blocks: layout.blocks,
                 start,
             }),
-            _ => Err(Error::corrupt(&key, "it is not the part that its name says")),
+            _ => Err(Error::corrupt(
+                &key,
+                "its header does not match the run or the event ids in its name",
+            )),
         }
     }
 
@@ -222,10 +228,14 @@ impl History {
         let Kind::History(header) = layout.kind else {
             return Err(Error::corrupt(&key, "it is not a history"));
         };
-        let run = header.run.unwrap_or_default();
+        let run = header
+            .run
+            .required("HistoryHeader.run")
+            .map_err(|missing| Error::corrupt(&key, missing.to_string()))?;
         if !names::run_key(&archive.namespace_id, &run, names::HISTORY).is_ok_and(|named| named == key) {
             return Err(Error::corrupt(&key, "it is the history of another run"));
         }
+
         let next_event_id = header.next_event_id;
         let last_batch_id = header.last_batch_id;
         let own = layout.blocks.iter().map(|(block, _)| block.first_event_id);
@@ -239,6 +249,7 @@ impl History {
         if !is_ordered {
             return Err(Error::corrupt(&key, "the event ids in its header are out of order"));
         }
+
         let parts = header
             .parts
             .iter()

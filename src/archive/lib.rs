@@ -1,5 +1,8 @@
 //! Writes, reads and searches the archived runs of a namespace. `docs/reference/formats.md` specifies the format.
 //!
+//! An archive keeps the histories and visibility records of closed runs in an object store, beyond their retention. The
+//! [`archiver`] writes to it, and the API and the `archive` commands read it.
+//!
 //! # Contract
 //! Every write is idempotent, and only [`Archive::delete`] deletes. To archive runs:
 //! 1. Call [`Archive::write_namespace`] for each URI, at least once for each version of the namespace.

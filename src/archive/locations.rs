@@ -1,12 +1,14 @@
 //! Decides which URIs a namespace may archive to, and checks that all members can use them.
 //!
 //! # Contract
-//! A namespace writes and reads only below `<URI>/<namespace id>`, with the node's credentials. Its admin chooses the
-//! URI, so the URI must lie within a prefix that the operator allows, and outside the archives of other namespaces.
+//! A namespace writes and reads only below `<URI>/<namespace id>`. The namespace's admin chooses the URI, but the node
+//! accesses it with the node's own credentials. The URI must therefore lie within a prefix that the operator allows,
+//! and outside the archives of other namespaces.
 //!
-//! A directory has a *marker* for each namespace, written once all responding members have proved that they see the
-//! directory. A node archives only to a directory in which it finds the marker. So a node that joins later without the
-//! shared storage, or loses its mount, keeps its runs instead of archiving them where no other node can read them.
+//! A `file://` directory must be shared by all nodes. It gets a *marker* file for each namespace once all responding
+//! members have proved that they see the directory, and a node archives only if it finds the marker. A node that joins
+//! later without the shared storage, or loses its mount, therefore keeps its runs instead of archiving them where no
+//! other node can read them.
 
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
@@ -180,9 +182,9 @@ impl ArchiveLocations {
         let marker = marker_key(namespace_id);
         match store.get(&marker).await {
             Err(objects::Error::NotFound(_)) => Err(objects::Error::Invalid(format!(
-                "{uri} lacks the file {marker}, so it is not the directory in which archival was enabled; mount the \
-                 same shared storage on every node or, if it is lost, run: bristlecone archive relocate --from {uri} \
-                 --to {uri} --allow-empty"
+                "{uri} does not contain the file {marker}, so it is not the directory in which archival was enabled; \
+                 mount the same shared storage on every node or, if that storage is lost, run: bristlecone archive \
+                 relocate --from {uri} --to {uri} --allow-empty"
             ))),
             found => found.map(|_| store),
         }

@@ -1,4 +1,4 @@
-//! The keys of an archive's objects.
+//! Builds and parses the keys under which an archive's objects are stored.
 //!
 //! # Contract
 //! ```text
@@ -164,9 +164,10 @@ fn until_end_of_hour(time: UnixNanos) -> i64 {
 }
 
 fn parse_number(text: &str, digits: usize) -> Option<i64> {
-    text.parse()
-        .ok()
-        .filter(|_| text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit()))
+    if text.len() != digits || !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }
 
 fn hex<'a>(bytes: impl Iterator<Item = &'a u8>) -> String {

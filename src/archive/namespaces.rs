@@ -1,4 +1,5 @@
-//! Finds the namespaces in an object store, for readers that have no cluster to ask.
+//! Finds the archived namespaces in an object store, and reads their names and search attributes. This lets commands
+//! read an archive without a running cluster.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! The framing that all of an archive's objects share.
+//! Encodes and decodes the binary layout that all of an archive's objects share: a header, and compressed blocks.
 //!
 //! # Contract
 //! ```text
@@ -53,7 +53,7 @@ impl<'a> Builder<'a> {
         let raw = contents.encode_to_vec();
         if raw.len() > BLOCK_BYTES_MAX {
             return Err(Error::Invalid(format!(
-                "{} bytes are too many for one block of an archive",
+                "cannot archive a block of {} bytes: the limit is {BLOCK_BYTES_MAX}",
                 raw.len()
             )));
         }

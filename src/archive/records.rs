@@ -1,4 +1,5 @@
-//! Decodes the objects that hold visibility records.
+//! Decodes and verifies an archive's *records objects*. Each holds the visibility records of runs that closed within
+//! the same minute.
 
 use std::collections::BTreeMap;
 
@@ -53,9 +54,12 @@ impl RecordsObject {
         if (header.oldest_close_time, header.newest_close_time) != (name.oldest, name.newest)
             || name.oldest / names::MINUTE != name.newest / names::MINUTE
         {
-            return Err(Error::corrupt(&name.key, "it holds records of another time"));
+            return Err(Error::corrupt(
+                &name.key,
+                "the close times in its header are invalid or do not match its name",
+            ));
         }
-        let stored = object::slice(object, range).unwrap_or_default();
+        let stored = object::slice(object, range).ok_or_else(|| Error::corrupt(&name.key, "it is cut off"))?;
         Ok(Self {
             search_attributes: header.search_attributes,
             archive: archive.clone(),

@@ -1,4 +1,5 @@
-//! Derives from a filter which close times and workflow ids its matches can have, so that a search reads less.
+//! Narrows a search of the archive. It derives from the query which close times and workflow ids a matching run can
+//! have, so that the search can skip all other objects.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;

@@ -1,9 +1,9 @@
 //! Searches the archived visibility records, newest close time first.
 //!
 //! # Contract
-//! A page holds all matches between two [`Position`]s, each once, however many objects repeat it. The pages of a search
-//! therefore neither overlap nor leave out a record that was in the archive when the search began. When its time is up,
-//! a page ends early and may be empty, but it always advances the position.
+//! A page holds all matches between two [`Position`]s. Each match appears once, even if several objects contain it. The
+//! pages of a search therefore neither overlap nor leave out a record that was in the archive when the search began.
+//! When a page reaches its time limit, it ends early and may be empty, but it always advances the position.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -210,7 +210,11 @@ impl Matches {
     /// Ends the page when all records that closed after `time` have been read.
     fn into_page_above(mut self, time: UnixNanos) -> Page {
         let end = Position::above(time);
-        let oldest = self.hits.keys().next().filter(|_| self.is_full_above(time)).cloned();
+        let oldest = if self.is_full_above(time) {
+            self.hits.keys().next().cloned()
+        } else {
+            None
+        };
         let hits = self.hits.split_off(&end).into_values().rev().collect();
         Page {
             hits,
@@ -220,7 +224,12 @@ impl Matches {
 
     /// Ends the page when all records have been read.
     fn into_last_page(self) -> Page {
-        let next = self.hits.keys().next().filter(|_| self.floor.is_some()).cloned();
+        let has_more = self.floor.is_some();
+        let next = if has_more {
+            self.hits.keys().next().cloned()
+        } else {
+            None
+        };
         Page {
             hits: self.hits.into_values().rev().collect(),
             next,

@@ -1,7 +1,8 @@
-//! Recognizes the records of runs whose close a restore has discarded.
+//! Marks the archived runs whose close was undone by a restore from backup.
 //!
-//! A restored cluster shares the archive of its source, which has archived the runs that closed after the point. They
-//! are kept, as the only evidence of what happened then.
+//! A restored cluster shares the archive of its source cluster. The source may have archived runs that closed after the
+//! restore point, although in the restored cluster they are still open or never existed. Their records are kept,
+//! because they are the only evidence of what happened in that period. Readers see them with an added memo field.
 
 use bristlecone_proto::record::Restore;
 use bristlecone_proto::temporal::api::common::v1::Payload;

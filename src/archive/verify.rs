@@ -1,4 +1,5 @@
-//! Checks an archive's objects completely, one at a time.
+//! Verifies an archive's objects by reading them completely. This serves `bristlecone archive verify`, and the
+//! archiver's check before it purges an expired run.
 
 use bristlecone_objects as objects;
 use bristlecone_objects::Object;

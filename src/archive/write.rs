@@ -1,4 +1,4 @@
-//! Writes histories, visibility records and the description of their namespace.
+//! Writes to an archive: histories, visibility records, and the namespace's name and search attributes.
 
 use std::collections::BTreeMap;
 
@@ -230,7 +230,7 @@ pub(super) fn encode_records(
                 sorted.next_if(|((time, _), _)| time / names::MINUTE == oldest / names::MINUTE)
         {
             newest = time;
-            bytes = bytes + record.encoded_len();
+            bytes += record.encoded_len();
             records.push(record);
         }
         let mut builder = Builder::new(archive);

@@ -1,4 +1,5 @@
-//! Cuts a group's rows into chunks.
+//! Reads a group's rows in *chunks*: consecutive key ranges of limited size, each of which becomes one object of a
+//! base. The backup agent and `cluster recover` use it.
 //!
 //! # Contract
 //! A chunk's content is a [`Batch`] of puts in key order, so a restore can write it without converting it.
@@ -93,7 +94,8 @@ pub fn position(view: &(impl Read + ?Sized), group: u64) -> Result<GroupPosition
     })
 }
 
-/// Returns the id of the group that `position` describes.
+/// Returns the id of the group that `position` describes. A stored or received position always has its extent, because
+/// that is checked when the position arrives.
 pub(super) fn group_of(position: &GroupPosition) -> u64 {
     position.extent.unwrap_or_default().group_id
 }

@@ -1,4 +1,5 @@
-//! Condenses the list of restore points into a bounded sample, for checks that run inside a node.
+//! Condenses the list of restore points into a sample of limited size for each base. Continuous backup stores too many
+//! points to keep in a node's memory, so the coordinator's verification and pruning work on this sample.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -97,7 +98,7 @@ impl BasePoints {
             self.halvings += 1;
         }
         self.samples.push(point.clone());
-        self.count = self.count + 1;
+        self.count += 1;
         self.next = None;
     }
 }

@@ -1,6 +1,8 @@
-//! Leases, which keep pruning away from the points that a restore or a verification is reading.
+//! Leases, which keep a restore point from being pruned while a restore or a verification reads it. A lease is a small
+//! object in the store that the reader renews, and that expires if the reader dies.
 //!
-//! A reader without permission to write has no lease. It then at least learns that its point was pruned.
+//! A reader without permission to write to the store has no lease. If its point is pruned, it gets an error that says
+//! so.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -45,7 +47,7 @@ impl Repository {
         if has_failed(&outcome) && matches!(timeout(CALL_TIMEOUT, self.has_point(point)).await, Ok(Ok(false))) {
             return Err(Error::NoMatch(format!(
                 "restore point {} was pruned while it was being read; `bristlecone backup list` shows the remaining \
-                 ones. With permission to write to the store, this command protects its point",
+                 ones. To prevent this, give this command permission to write to the store",
                 point.id
             )));
         }

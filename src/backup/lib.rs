@@ -1,5 +1,6 @@
 //! Backups. The [`coordinator`] on the metadata leader takes them, with the help of the [`agent`] on each node. The
-//! rest of this crate is their format: writing, finding, reading, verifying and pruning their objects.
+//! rest of this crate implements the backup format: writing, finding, reading, verifying and pruning the stored
+//! objects.
 //!
 //! A *base* is a copy of all rows, in *chunks* that are read at different moments. *Log segments* hold committed
 //! entries. A *point* names a base and a log position in every group, and is the only thing that can be restored.
@@ -37,7 +38,7 @@ pub use error::Error;
 pub use inventory::{BasePoints, Inventory};
 pub use names::{PointRef, format_time};
 pub use plan::{GroupPlan, RestorePlan};
-pub use points::{CLOCK_DIFFERENCE_MAX, PointSelector};
+pub use points::{PointSelector, point_time_max};
 pub use prune::{PointSample, PruneOptions, Pruned};
 pub use reader::{GroupReader, Progress, Rows};
 pub use repository::{Repository, SEGMENT_BYTES};

@@ -1,4 +1,4 @@
-//! The names of a cluster's objects, relative to its directory.
+//! Builds and parses the names of the objects in a cluster's backups. Names are relative to the cluster's directory.
 //!
 //! # Contract
 //! ```text
@@ -10,8 +10,9 @@
 //! takeovers/<id>_<successor id>.takeover
 //! ```
 //! Ids start with a UTC time, and indexes have 20 digits, so names sort in order. A segment's name starts with its last
-//! index, so that a listing can start at the first segment that reaches past a position. A name that ends after the
-//! random part is valid too: a point at the baseline feature level can need segments from before an upgrade to it.
+//! index, so that a listing can start at the first segment that reaches past a position. Older versions ended a
+//! segment's name after the random part. Such names are still valid, because a point that was taken after an upgrade
+//! can need segments from before it.
 
 use bristlecone_objects::Object;
 use bristlecone_objects::frame::FRAMING_BYTES;

@@ -1,15 +1,20 @@
-//! Works out which objects a point needs, and checks that they exist, before any row is read.
+//! Works out which objects a restore point needs, and checks that they exist, before any row is read. A restore or a
+//! standby passes the resulting [`RestorePlan`] to `reader.rs`. The coordinator uses only the checks.
 //!
 //! # Contract
-//! A group that the base lacks was created by a split. Its rows come from the chunks of the ancestor that is in the
-//! base, the log of each ancestor up to its split, and then its own log. Groups never end, so the ancestors are in the
-//! point too, and a point is complete if each group's own log reaches it.
+//! A group that is in the point but not in its base was created by a later split. The groups that it was split from are
+//! its *ancestors*. Its rows come from the chunks of the ancestor that is in the base, the log of each ancestor up to
+//! its split, and then its own log. Groups are never deleted, so the ancestors are in the point too, and a point is
+//! complete if each group's own log reaches the point.
+//!
+//! Each coordinator has a random *writer* id, which is part of the names of its log segments. A point lists the writers
+//! whose segments it may use. This keeps the logs apart if two copies of a cluster write to the same backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::backup::{Base, Chunk, GroupBase, GroupPosition, Point};
+use bristlecone_proto::{FeatureLevels, Required};
 use bristlecone_raft::FIRST_INDEX;
 use bristlecone_runtime::planted;
 use bristlecone_storage::state::KeyRange;
@@ -39,7 +44,7 @@ pub struct RestorePlan {
 pub struct GroupPlan {
     /// The group's extent, index and cursor at the point.
     pub target: GroupPosition,
-    /// Where the base begins the group or its ancestor.
+    /// The position of the group, or of its ancestor, when the base was started. The replay of the log begins here.
     pub(super) start: GroupPosition,
     /// The chunks that have keys of the group.
     pub(super) chunks: Vec<Chunk>,
@@ -72,8 +77,8 @@ impl Repository {
         self.plan(name, point, &base).await
     }
 
-    /// Plans the way to a point for a reader that has the rows of an `earlier` one. It has no chunks, whatever the
-    /// point's base, and only the log between the two points is listed.
+    /// Plans how a standby that has the rows of an `earlier` point advances to the point `name`. The plan has no
+    /// chunks, whatever the point's base, and only the log between the two points is listed.
     ///
     /// # Errors
     /// As for [`Repository::open_point`].
@@ -87,12 +92,14 @@ impl Repository {
                 chunks: Vec::new(),
             })
             .collect();
-        // A new base forgets the writers before it.
+
+        // A point on a new base does not list the writers from before that base, but their segments are needed here.
         let forgotten = earlier
             .writers
             .iter()
             .take_while(|writer| !point.writers.contains(writer));
         let writers = forgotten.chain(&point.writers).copied().collect();
+
         let base = Base {
             id: earlier.base_id.clone(),
             groups,
@@ -129,6 +136,7 @@ impl Repository {
             logs.insert(log.group_id, Arc::new(log));
             origins.push((target, origin, lineage));
         }
+
         for (target, origin, lineage) in origins {
             let keys = keys_of(target);
             let chunks = origin
@@ -173,11 +181,10 @@ impl Repository {
         for target in &point.groups {
             match earlier.groups.iter().find(|at| group_of(at) == group_of(target)) {
                 Some(at) => {
-                    self.plan_log(at.index, target, &point.writers)
-                        .await?
-                        .route(at.index)
-                        .1
-                        .map_or(Ok(()), Err)?;
+                    let log = self.plan_log(at.index, target, &point.writers).await?;
+                    if let (_, Some(gap)) = log.route(at.index) {
+                        return Err(gap);
+                    }
                 }
                 None => drop(self.check_group(&base, point, target).await?),
             }
@@ -200,6 +207,7 @@ impl Repository {
     pub async fn read_point(&self, name: &PointRef) -> Result<Point, Error> {
         let point: Point = self.get_message(&name.key()).await?;
         let object = self.name(&name.key());
+
         let level = point.feature_level;
         let supported = FeatureLevels::for_reading(point.feature_level);
         if level < supported.min {
@@ -209,6 +217,7 @@ impl Repository {
             let reason = format!("it has feature level {level}, above {}", supported.max);
             return Err(Error::Unsupported { object, reason });
         }
+
         check_slots(point.groups.iter()).map_err(|reason| Error::corrupt(&object, reason))?;
         Ok(point)
     }
@@ -265,14 +274,14 @@ impl Repository {
 
     pub(super) fn base_mismatch(&self, base_id: &str, target: &GroupPosition) -> Error {
         let reason = format!(
-            "it does not lead to a point's entry {} of group {}",
+            "the base does not match a restore point that uses it, at entry {} of group {}",
             target.index,
             group_of(target)
         );
         Error::corrupt(&self.name(&names::base_dir(base_id)), reason)
     }
 
-    /// Returns the error for a log that leads to another cursor than that of `position`.
+    /// Returns the error for a log that does not lead to the cursor of `position` when it is replayed.
     pub(super) fn diverged(&self, position: &GroupPosition) -> Error {
         let reason = format!(
             "its entries up to {} are not the ones that the point was taken on",
@@ -281,8 +290,9 @@ impl Repository {
         Error::corrupt(&self.name(&names::log_dir(group_of(position))), reason)
     }
 
-    /// Lists the segments of `writers` that have entries in `after + 1..=until`. It stops at the last writer's first
-    /// segment beyond them, unless there is a gap, which a longer segment that ends even later may close.
+    /// Lists the segments of `writers` that have entries in `after + 1..=until`. The listing normally stops at the
+    /// first segment of the last writer that begins after `until`. It continues if entries are still missing, because
+    /// names sort by their last index, so a long segment that has those entries may come later.
     async fn segments(&self, dir: &str, after: u64, until: u64, writers: &[u64]) -> Result<Vec<SegmentRef>, Error> {
         let last_writer = writers.last().copied().unwrap_or(0);
         let mut segments = Vec::new();
@@ -290,9 +300,11 @@ impl Repository {
         if until <= after {
             return Ok(segments);
         }
+
         let mut objects = self.objects(dir, Some(names::segments_from(dir, after + 1)));
         while let Some(object) = objects.try_next().await? {
-            match SegmentRef::parse(&object).filter(|it| it.writer == 0 || writers.contains(&it.writer)) {
+            match SegmentRef::parse(&object).filter(|segment| segment.writer == 0 || writers.contains(&segment.writer))
+            {
                 Some(segment) if segment.first <= until => {
                     if segment.first <= reached.saturating_add(1) && !segment.has_wrong_size {
                         reached = reached.max(segment.last);
@@ -305,7 +317,7 @@ impl Repository {
             if segments.len() > SEGMENTS_MAX {
                 let dir = self.name(dir);
                 return Err(Error::Invalid(format!(
-                    "the point needs over {SEGMENTS_MAX} objects in {dir}; use an earlier one"
+                    "the point needs over {SEGMENTS_MAX} objects in {dir}; use an earlier restore point"
                 )));
             }
         }
@@ -317,6 +329,7 @@ impl Repository {
         let mut unseen: BTreeMap<&str, u64> = chunks
             .map(|chunk| (chunk.object.as_str(), chunk.stored_bytes))
             .collect();
+
         let mut objects = self.objects(&names::base_dir(&base.id), None);
         while let Some(object) = objects.try_next().await? {
             if let Some(expected) = unseen
@@ -381,11 +394,12 @@ impl LogPlan {
                 route.push(segment);
             }
         }
+
         let gap = (reached < self.until).then(|| {
             if let Some(skipped) = self
                 .segments
                 .iter()
-                .find(|it| it.first <= reached + 1 && reached < it.last)
+                .find(|segment| segment.first <= reached + 1 && reached < segment.last)
             {
                 let file = skipped.key.rsplit('/').next().unwrap_or_default();
                 let reason = format!("it has {} bytes, which is not the size that was written", skipped.bytes);
@@ -404,10 +418,11 @@ impl LogPlan {
     }
 }
 
-/// Returns the part of the base that `target` builds on, and the ids of the groups from that one down to `target`.
+/// Returns the part of the base that `target` builds on, and the ids of the groups from the ancestor in the base down
+/// to `target`.
 ///
-/// A group keeps its first slot for ever, and ids rise. The groups between a child and its parent were split off later
-/// than the child, so the parent is the nearest group below it that has a lower id.
+/// A group keeps its first slot permanently, and a newer group has a higher id. The groups between a child and its
+/// parent were split off later than the child, so the parent is the nearest group with lower slots that has a lower id.
 fn lineage<'a>(base: &'a Base, point: &Point, target: &GroupPosition) -> Option<(&'a GroupBase, Vec<u64>)> {
     let first_slot = |at: &GroupPosition| at.extent.unwrap_or_default().first_slot;
     let mut group = *target;
@@ -424,6 +439,7 @@ fn lineage<'a>(base: &'a Base, point: &Point, target: &GroupPosition) -> Option<
             let is_origin = follows(origin, &group) && keys_of(&origin.start?).covers(&keys_of(target));
             return is_origin.then_some((origin, ids));
         }
+
         let earlier = point
             .groups
             .iter()
@@ -440,15 +456,15 @@ pub(super) fn follows(group: &GroupBase, position: &GroupPosition) -> bool {
 }
 
 /// Drops the segments that reach into the entries of a later writer. If that writer ran on a copy of the disks, the
-/// earlier one may have gone on to store other entries under the same indexes.
+/// earlier writer may have continued to store other entries under the same indexes.
 fn drop_superseded(segments: &mut Vec<SegmentRef>, writers: &[u64]) {
     let mut later = BTreeSet::new();
     for writer in writers.iter().rev() {
         later.insert(*writer);
         if let Some(first) = segments
             .iter()
-            .filter(|it| it.writer == *writer)
-            .map(|it| it.first)
+            .filter(|segment| segment.writer == *writer)
+            .map(|segment| segment.first)
             .min()
         {
             segments.retain(|segment| segment.last < first || later.contains(&segment.writer));
@@ -460,7 +476,10 @@ fn drop_superseded(segments: &mut Vec<SegmentRef>, writers: &[u64]) {
 pub(super) fn check_base(base: &Base) -> Result<(), String> {
     check_slots(base.groups.iter().filter_map(|group| group.start.as_ref()))?;
     for group in &base.groups {
-        let start = group.start.ok_or("a group has no start")?;
+        let start = group
+            .start
+            .required("GroupBase.start")
+            .map_err(|missing| missing.to_string())?;
         let keys = keys_of(&start);
         let reached = group.chunks.iter().try_fold(&keys.start, |next, chunk| {
             (chunk.start_key == *next && chunk.start_key < chunk.end_key).then_some(&chunk.end_key)
@@ -483,9 +502,16 @@ pub(super) fn check_base(base: &Base) -> Result<(), String> {
 
 /// Checks that the groups hold every slot and the metadata exactly once.
 pub(super) fn check_slots<'a>(groups: impl Iterator<Item = &'a GroupPosition>) -> Result<(), String> {
-    let extents = groups.map(|group| group.extent.unwrap_or_default());
-    let mut ranges: Vec<_> = extents.map(|extent| (extent.first_slot, extent.end_slot)).collect();
+    let mut ranges = Vec::new();
+    for group in groups {
+        let extent = group
+            .extent
+            .required("GroupPosition.extent")
+            .map_err(|missing| missing.to_string())?;
+        ranges.push((extent.first_slot, extent.end_slot));
+    }
     ranges.sort_unstable();
+
     let has_meta = ranges.pop() == Some((META_SLOT.into(), u32::from(META_SLOT) + 1));
     let reached = ranges
         .into_iter()

@@ -1,4 +1,5 @@
-//! Lists and finds restore points by their names.
+//! Lists a cluster's restore points, and finds one by its time or id. The name of a point's object contains both, so
+//! listing the store is normally enough.
 
 use std::future::ready;
 
@@ -11,9 +12,8 @@ use futures::{StreamExt, TryStreamExt};
 use super::names::{self, POINTS};
 use super::{Error, PointRef, Repository, format_time};
 
-/// How far the clock of a backup's writer may be ahead, in nanoseconds. A reader that waits for new points ignores
-/// later ones, which would hide them.
-pub const CLOCK_DIFFERENCE_MAX: i64 = 600 * 1_000_000_000;
+/// How far the clock of a backup's writer may be ahead, in nanoseconds.
+const CLOCK_DIFFERENCE_MAX: i64 = 600 * 1_000_000_000;
 
 /// Maximum number of points to hold in memory: nearly four months of continuous backup.
 const POINTS_MAX: usize = 2_000_000;
@@ -27,6 +27,12 @@ pub enum PointSelector {
     Time(UnixNanos),
     /// The point with this id.
     Id(String),
+}
+
+/// Returns the latest time that a point can plausibly have at the time `now`. A reader that waits for new points must
+/// ignore later ones: they were dated by a wrong clock, and would look newer than the points that are really new.
+pub fn point_time_max(now: UnixNanos) -> UnixNanos {
+    now.saturating_add(CLOCK_DIFFERENCE_MAX)
 }
 
 impl Repository {

@@ -1,16 +1,19 @@
-//! Deletes the backups that are older than the retention.
+//! Deletes the backups that are older than the retention. The coordinator does this for a schedule with `--keep`, and
+//! `bristlecone backup prune` does it on demand.
 //!
 //! # Contract
-//! - Every time within the retention stays restorable, so the last point before it is kept. That point replaces the
-//!   older ones, and is read back before any of them is deleted. If it cannot be restored, the newest point must be
-//!   restorable, and the last earlier one that is restorable is kept too.
-//! - Points that were recovered from disks or are dated in the future replace no regular point.
-//! - Nothing is deleted while the newest point is incomplete, and nothing that has a lease.
+//! - Every time within the retention stays restorable, so the last point before the start of the retention is kept.
+//!   That point *replaces* all older points, and is downloaded and verified before any of them is deleted. If it turns
+//!   out to be damaged, pruning continues only if the newest point is restorable, and also keeps the last restorable
+//!   point before the damaged one.
+//! - Points that were recovered from disks or are dated in the future never cause a regular point to be deleted.
+//! - Nothing is deleted while the newest point is incomplete. A point that is being read under a lease (`lease.rs`) is
+//!   not deleted either.
 //! - Points are deleted before the objects that they need, so an interruption leaves no point without its data. The
 //!   next run deletes the rest.
 //! - A base without points may be in progress. It is kept while it is the newest, or has been written to recently. It
-//!   starts after the bases that have points, so the log that is kept for those includes its own.
-//! - A group that a kept base lacks was created by a later split, so its whole log is kept.
+//!   starts after the bases that have points, so the log that is kept for them includes the entries that it needs.
+//! - A group that is not in a kept base was created by a later split, so its whole log is kept.
 //! - Objects with names that a backup never has are left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -163,10 +166,11 @@ impl Repository {
         Box::pin(async move {
             let replaced = self.replaced_before(options.cutoff(), options, positions).await?;
             // Leases come last, because reading back can take long.
-            let cutoff = self
-                .oldest_leased(options)
-                .await?
-                .map_or(replaced, |leased| leased.min(replaced));
+            let cutoff = match self.oldest_leased(options).await? {
+                Some(leased) if !planted!(LeasedPointPruned) => leased.min(replaced),
+                _ => replaced,
+            };
+
             // List the bases first: one that is started and finished while the points are read must not look abandoned.
             let mut bases = self.store.list_dirs(names::BASES).await?;
             bases.retain(|id| names::time_of(id).is_some());
@@ -176,6 +180,7 @@ impl Repository {
                 oldest_kept,
                 ..Pruned::default()
             };
+
             let mut pruner = Pruner {
                 repository: self,
                 options,
@@ -330,7 +335,8 @@ impl Pruner<'_> {
         let newest = bases.iter().rfind(|id| !is_recovered(id));
         for id in bases {
             let is_finished = retained.finished.contains(id);
-            if retained.kept.contains_key(id) || (!is_finished && (Some(id) == newest || self.is_recent(id).await?)) {
+            let is_needed = retained.kept.contains_key(id) && !planted!(NeededBasePruned);
+            if is_needed || (!is_finished && (Some(id) == newest || self.is_recent(id).await?)) {
                 continue;
             }
             let objects = self.repository.objects(&names::base_dir(id), None);
@@ -355,7 +361,9 @@ impl Pruner<'_> {
             let needed = names::segments_from(&dir, start.saturating_add(1));
             let unneeded = (self.repository.objects(&dir, None))
                 .try_take_while(move |object| ready(Ok(object.key < needed)))
-                .try_filter(move |object| ready(SegmentRef::parse(object).is_some_and(|it| it.last <= start)));
+                .try_filter(move |object| {
+                    ready(SegmentRef::parse(object).is_some_and(|segment| segment.last <= start))
+                });
             self.delete(unneeded.boxed()).await?;
         }
         Ok(())

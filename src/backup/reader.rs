@@ -1,4 +1,6 @@
-//! Streams one group's rows at a point: first its chunks, then the mutations from its ancestors' logs and its own.
+//! Reads one group's rows as they were at a restore point, for a restore or a standby. It returns the chunks of the
+//! base first, and then the mutations from the log. For a group that a split created, the logs of the groups that it
+//! was split from come before its own.
 //!
 //! # Contract
 //! Writing the batches to an empty store, in order, yields the group's rows at the point. The rows must not be used
@@ -146,7 +148,7 @@ impl GroupReader {
         let replay = self
             .replay
             .take()
-            .ok_or_else(|| Error::Invalid("the backup reader has failed".into()))?;
+            .ok_or_else(|| Error::Invalid("the backup reader cannot continue after an earlier error".into()))?;
         loop {
             self.read_ahead();
             let Some(mut fetch) = self.fetching.pop_front() else {
@@ -363,7 +365,7 @@ fn decode_segment(name: &SegmentRef, content: Bytes) -> Result<LogSegment, Strin
     if segment.first_index != name.first
         || (segment.entries.len() as u64).checked_sub(1) != Some(name.last - name.first)
     {
-        return Err("its entries are not the ones in its name".into());
+        return Err("its entries do not have the indexes that its name states".into());
     }
     Ok(segment)
 }

@@ -1,4 +1,5 @@
-//! Replays a group's log over chunks that were read at different moments.
+//! Replays a group's log over the chunks of a base, for `reader.rs` and `verify.rs`. The chunks were read at different
+//! moments while the group kept writing, so each already includes the log up to a different index.
 //!
 //! # Contract
 //! An operation is applied to a key only if its entry is newer than the chunk that covers the key. Every operation
@@ -13,7 +14,7 @@ use bytes::Bytes;
 
 use super::chunk::range_of;
 
-/// Turns a group's entries into the mutations that its chunks lack.
+/// Turns a group's entries into the mutations that its chunks do not include yet.
 #[derive(Debug)]
 pub(super) struct ChunkReplay {
     replay: Replay,
@@ -21,7 +22,7 @@ pub(super) struct ChunkReplay {
     wanted: KeyRange,
     /// The wanted keys in order, each range with the index up to which its rows reflect the log.
     ranges: Vec<(KeyRange, u64)>,
-    /// The highest index of any chunk. They all lack the later entries.
+    /// The highest index of any chunk. No chunk includes the entries after it.
     newest: u64,
 }
 
@@ -83,29 +84,29 @@ impl ChunkReplay {
             }
     }
 
-    /// Applies the next entry, and returns the mutations of wanted keys that the chunks lack.
+    /// Applies the next entry, and returns the mutations of wanted keys that the chunks do not include yet.
     pub(super) fn apply(&mut self, entry: Bytes) -> Result<Batch, String> {
         let mutations = self.replay.apply(entry).map_err(|error| error.to_string())?;
         if self.index() > self.newest && mutations.is_within(std::slice::from_ref(&self.wanted)) {
             return Ok(mutations);
         }
-        let mut lacking = BatchBuilder::new();
+        let mut missing = BatchBuilder::new();
         for op in &mutations {
             match op {
-                Op::Put { key, value } if self.lacks(key) => lacking.put(key, value),
-                Op::Delete { key } if self.lacks(key) => lacking.delete(key),
-                Op::SingleDelete { key } if self.lacks(key) => lacking.single_delete(key),
-                Op::Add { key, amount } if self.lacks(key) => lacking.add(key, amount),
+                Op::Put { key, value } if self.applies_to(key) => missing.put(key, value),
+                Op::Delete { key } if self.applies_to(key) => missing.delete(key),
+                Op::SingleDelete { key } if self.applies_to(key) => missing.single_delete(key),
+                Op::Add { key, amount } if self.applies_to(key) => missing.add(key, amount),
                 Op::DeleteRange { start, end } => {
                     self.delete_range(
                         &KeyRange::new(mutations.share(start), mutations.share(end)),
-                        &mut lacking,
+                        &mut missing,
                     );
                 }
                 Op::Put { .. } | Op::Delete { .. } | Op::SingleDelete { .. } | Op::Add { .. } => {}
             }
         }
-        lacking.finish().map_err(|error| error.to_string())
+        missing.finish().map_err(|error| error.to_string())
     }
 
     /// Deletes the wanted parts of `range` whose chunks are older than the current entry.
@@ -118,7 +119,7 @@ impl ChunkReplay {
         }
     }
 
-    fn lacks(&self, key: &[u8]) -> bool {
+    fn applies_to(&self, key: &[u8]) -> bool {
         self.ranges_from(key)
             .next()
             .is_some_and(|(keys, index)| keys.contains(key) && self.is_after(*index))

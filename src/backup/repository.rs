@@ -1,4 +1,5 @@
-//! One cluster's directory in an object store: writing its objects, and the reads that the other files build on.
+//! [`Repository`], one cluster's directory in an object store. This module writes the objects of a backup, and has the
+//! basic reads and listings. The other modules of this crate add methods that build on them.
 
 use std::sync::Arc;
 
@@ -10,17 +11,13 @@ use bristlecone_proto::time;
 use bristlecone_runtime::{Entropy, Tasks, UnixNanos};
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt};
 
 use super::chunk::group_of;
 use super::{Cut, Error, PointRef, names, plan};
 
 /// The size at which a writer should end a log segment, before compression.
 pub const SEGMENT_BYTES: usize = 8 << 20;
-/// The number of objects that one request lists.
-const PAGE_OBJECTS: usize = 1_000;
-/// The pages of a listing double up to this size, because a directory store reads all names for each.
-const PAGE_OBJECTS_MAX: usize = 32_000;
 const MILLISECOND: UnixNanos = 1_000_000;
 
 /// The backups of one cluster. Clones are cheap.
@@ -61,7 +58,9 @@ impl Repository {
             .all(|name| dirs.iter().any(|dir| dir == name))
         {
             let remedy = "leave the cluster id out of the URI, and pass it as --cluster-id";
-            return Err(Error::NoMatch(format!("it is the directory of one cluster; {remedy}")));
+            return Err(Error::NoMatch(format!(
+                "the URI is the directory of one cluster; {remedy}"
+            )));
         }
         for name in dirs {
             if root
@@ -249,31 +248,13 @@ impl Repository {
 
     /// Lists the objects below `dir` whose keys are above `after`, in order, one page at a time.
     pub(super) fn objects(&self, dir: &str, after: Option<String>) -> BoxStream<'static, Result<Object, Error>> {
-        let first = Some((self.store.clone(), dir.to_owned(), after, PAGE_OBJECTS));
-        stream::try_unfold(first, next_page)
-            .map_ok(|page| stream::iter(page).map(Ok))
-            .try_flatten()
-            .boxed()
+        self.store.list_all(dir, after).err_into().boxed()
     }
 
     /// Returns the name that an object is bound to and that errors show: its key relative to the store's URI.
     pub(super) fn name(&self, key: &str) -> String {
         format!("{}/{key}", self.cluster_id)
     }
-}
-
-/// The store, the directory, the last key and the next page size of a listing, or `None` after its last page.
-type Listing = Option<(Store, String, Option<String>, usize)>;
-
-async fn next_page(listing: Listing) -> Result<Option<(Vec<Object>, Listing)>, Error> {
-    let Some((store, dir, after, limit)) = listing else {
-        return Ok(None);
-    };
-    let page = store.list(&dir, after.as_deref(), limit).await?;
-    let next = page
-        .get(limit - 1)
-        .map(|last| (store, dir, Some(last.key.clone()), (2 * limit).min(PAGE_OBJECTS_MAX)));
-    Ok(Some((page, next)))
 }
 
 fn check_base_id(base_id: &str) -> Result<(), Error> {

@@ -1,4 +1,5 @@
-//! Summarizes a cluster's backups from listings, manifests and a few points. It reads no rows.
+//! Summarizes a cluster's backups for `bristlecone backup list`. It uses listings, manifests and a few restore points,
+//! and reads no rows.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -35,7 +36,7 @@ pub struct BaseSummary {
     pub key: Option<KeyId>,
     /// The number of its points. A base without any is in progress or abandoned.
     pub points: usize,
-    /// How many of them lack an object.
+    /// How many of its points need an object that is missing.
     pub incomplete_points: usize,
     /// Why its newest point cannot be opened. If this is no fault in the backup, the points were not checked.
     pub problem: Option<Error>,
@@ -134,7 +135,7 @@ impl Repository {
             match self
                 .get_prefix(&object.key, HEADER_BYTES)
                 .await
-                .and_then(|it| Ok(Header::decode(&object.key, &it)?))
+                .and_then(|prefix| Ok(Header::decode(&object.key, &prefix)?))
             {
                 Ok(header) => return Ok(header.key),
                 Err(error @ Error::Store(_)) => return Err(error),
@@ -153,11 +154,11 @@ impl Summary {
         (consistent
             .chunk_by(|earlier, later| later.time - earlier.time <= RANGE_GAP_MAX || earlier.state == later.state))
         .filter(|points| points.iter().any(|point| !point.ends_run))
-        .filter_map(|it| {
+        .filter_map(|points| {
             Some(TimeRange {
-                from: it.first()?.time,
-                until: it.last()?.time,
-                points: it.len(),
+                from: points.first()?.time,
+                until: points.last()?.time,
+                points: points.len(),
             })
         })
         .collect()

@@ -1,13 +1,14 @@
-//! Takeover records, with which a successor stops the cluster that it replaces.
+//! Reads and writes takeover records. A restored or promoted cluster, the *successor*, stores such a record among the
+//! backups of the cluster that it replaces. The replaced cluster stops when it finds the record (`agent/takeover.rs`).
 //!
 //! # Contract
-//! A record is sealed like any other object. So with a backup key, permission to write to the store is not enough to
-//! stop a cluster. Pruning never deletes a record.
+//! A record is encrypted and authenticated like any other object if there is a backup key. In that case, permission to
+//! write to the store is not enough to stop a cluster. Pruning never deletes a record.
 
 use bristlecone_engine::metadata::backup::TAKEOVERS_MAX;
 use bristlecone_objects::frame::{HEADER_BYTES, Header};
-use bristlecone_proto::Message;
 use bristlecone_proto::backup::{Takeover, UnwrittenTakeover};
+use bristlecone_proto::{Message, Required};
 
 use super::names::TAKEOVERS;
 use super::{Error, PointSelector, Repository};
@@ -41,7 +42,7 @@ impl Repository {
             .list(TAKEOVERS, None, TAKEOVERS_MAX)
             .await?
             .iter()
-            .filter_map(|it| parse(&it.key))
+            .filter_map(|object| parse(&object.key))
             .collect())
     }
 
@@ -66,10 +67,15 @@ impl Repository {
     /// Stores a record, with the key of the cluster's newest point. Idempotent.
     ///
     /// # Errors
-    /// [`Error::NoMatch`] if nothing shows that the cluster looks here, [`Error::Key`] if that key is missing, or
-    /// [`Error::Store`].
+    /// [`Error::NoMatch`] if nothing shows that the cluster looks here, [`Error::Key`] if that key is missing,
+    /// [`Error::Invalid`] if `takeover` has no record, or [`Error::Store`].
     pub async fn put_takeover(&self, takeover: &UnwrittenTakeover) -> Result<(), Error> {
-        let record = takeover.record.clone().unwrap_or_default();
+        let record = takeover
+            .record
+            .as_ref()
+            .required("UnwrittenTakeover.record")
+            .map_err(|missing| Error::Invalid(missing.to_string()))?;
+
         let mut sealing = self.clone();
         let newest = match self.find_point(&PointSelector::Latest).await {
             Err(Error::NoMatch(_)) if takeover.is_watched => None,
@@ -81,7 +87,11 @@ impl Repository {
         {
             let with_key = |id: String| {
                 let keys = self.keys.as_ref().and_then(|keys| keys.encrypting_with(&id));
-                keys.ok_or_else(|| Error::Key(format!("--backup-key-file lacks that cluster's key {id}")))
+                keys.ok_or_else(|| {
+                    Error::Key(format!(
+                        "--backup-key-file does not contain the replaced cluster's key {id}"
+                    ))
+                })
             };
             sealing.keys = header.key.map(|id| with_key(id.to_string())).transpose()?;
         }

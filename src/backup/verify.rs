@@ -1,4 +1,5 @@
-//! Reads and replays everything that a set of points needs, and reports every fault instead of only the first.
+//! Verifies restore points, for `bristlecone backup verify`, the coordinator and pruning. It downloads and replays
+//! everything that the points need, and reports every fault instead of only the first.
 //!
 //! The points of one base share their work: its chunks are read once, and its log is replayed once, past each point.
 //! The replay of a split's child starts from the position that the replay of its parent has found.
@@ -188,16 +189,17 @@ impl Verifier<'_> {
                 self.check_points(&points).await?;
             }
         }
+
         let mut verified = self.verified;
         let is_locked_out = !is_any_readable
             && verified
                 .faults
                 .iter()
                 .all(|fault| matches!(fault, Error::Key(_) | Error::Refused(_)));
-        match verified.faults.pop_if(|_| is_locked_out) {
-            Some(error) => Err(error),
-            None => Ok(verified),
+        if is_locked_out && let Some(error) = verified.faults.pop() {
+            return Err(error);
         }
+        Ok(verified)
     }
 
     /// Returns the readable points, by manifest.
@@ -297,27 +299,30 @@ impl Verifier<'_> {
         let writers_of = |number: usize| points.get(number).map_or(&[][..], |(_, point)| &point.writers);
         let start = group.start.unwrap_or_default();
         let mut open: Vec<_> = positions_in(points, group_of(&start))
-            .filter(|it| numbers.contains(&it.1))
+            .filter(|(_, number)| numbers.contains(number))
             .collect();
         let mut confirmed = BTreeSet::new();
         let mut has_chunks = None;
-        while let Some(&(newest, number)) = open.last().filter(|_| has_chunks != Some(false)) {
+        while has_chunks != Some(false)
+            && let Some(&(newest, number)) = open.last()
+        {
             let writers = writers_of(number);
             let own: BTreeSet<usize> = open
                 .iter()
-                .map(|it| it.1)
-                .filter(|it| writers_of(*it) == writers)
+                .map(|(_, number)| *number)
+                .filter(|number| writers_of(*number) == writers)
                 .collect();
             // The clocks of different leaders may order two points differently than the log does.
             let furthest = open
                 .iter()
-                .filter(|it| own.contains(&it.1))
-                .map(|it| it.0)
-                .max_by_key(|it| it.index);
+                .filter(|(_, number)| own.contains(number))
+                .map(|(position, _)| *position)
+                .max_by_key(|position| position.index);
             let log = self
                 .repository
                 .plan_log(start.index, &furthest.unwrap_or(newest), writers)
                 .await;
+
             if let Some(log) = self.record(log)? {
                 if has_chunks.is_none() {
                     has_chunks = Some(self.check_chunks(&group.chunks).await?);
@@ -327,6 +332,7 @@ impl Verifier<'_> {
                 if let Some((position, _)) = walk.diverged.iter().find(|(_, number)| own.contains(number)) {
                     self.record_fault(self.repository.diverged(position))?;
                 }
+
                 let child = |start| {
                     (
                         GroupBase {
@@ -337,7 +343,9 @@ impl Verifier<'_> {
                     )
                 };
                 pending.extend(walk.children.iter().copied().map(child));
-                confirmed.extend(walk.confirmed.into_iter().filter(|_| has_chunks == Some(true)));
+                if has_chunks == Some(true) {
+                    confirmed.extend(walk.confirmed);
+                }
             }
             open.retain(|(_, number)| !own.contains(number) && !confirmed.contains(number));
         }

@@ -1,4 +1,4 @@
-//! The notations of durations in queries and in the dynamic configuration.
+//! Parses durations such as `1h30m`, as they are written in visibility queries and in the dynamic configuration.
 
 use bristlecone_proto::time::{self, Units};
 

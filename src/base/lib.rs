@@ -1,6 +1,7 @@
-//! The services that every layer of a node uses. They know nothing about shards or clusters.
+//! Services that every layer of a node uses: the memory budget, rate and connection limits, the node's health, TLS,
+//! signed tokens, metrics and traces. They depend neither on the workflow state machine nor on the engine.
 
-pub mod config;
+pub mod config_file;
 pub mod duration;
 pub mod in_flight;
 pub mod listen;

@@ -1,4 +1,4 @@
-//! Calls to several members of the cluster at once.
+//! Calls several members of the cluster concurrently, and reports which of them did not respond.
 
 use std::collections::BTreeMap;
 

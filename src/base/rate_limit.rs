@@ -136,7 +136,9 @@ impl RateLimiter {
         let now = self.nanos(now);
         let new = Self::rate(per_second);
         let old = std::mem::replace(&mut self.rate, new);
-        if let Some(new) = new.filter(|_| new != old) {
+        if new != old
+            && let Some(new) = new
+        {
             self.bucket
                 .set_tokens(old.map_or(0.0, |old| self.bucket.tokens(now, old)), now, new);
         }

@@ -3,13 +3,19 @@
 //! # Contract
 //! At most one round is in flight. It runs in one of the waiting calls, and if that call is canceled, the next one
 //! begins a new round. Only that call creates the round's future, so the others hold no memory for it.
+//!
+//! # Background rounds
+//! Callers that are not authenticated yet must not run rounds, because by canceling their calls they could keep any
+//! round from finishing. For such callers, one background task runs all rounds, by calling [`SingleFlight::next`] and
+//! [`SingleFlight::idle`] in a loop. The callers only [request](SingleFlight::request) a round, or
+//! [request one and wait for it](SingleFlight::request_and_wait).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::{Mutex, Notify, Semaphore, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// The latest result of a repeated round.
 #[derive(Debug)]
@@ -17,15 +23,12 @@ pub struct SingleFlight<T> {
     /// The number of rounds that have begun.
     begun: AtomicU64,
     pause: Duration,
-    /// Locked while a round is in flight.
-    state: Mutex<State<T>>,
-}
-
-#[derive(Debug)]
-struct State<T> {
-    /// When the last round began, even if it was canceled.
-    began: Option<Instant>,
-    latest: Option<Round<T>>,
+    /// When the last round began, even if it was canceled. Locked while a round is in flight.
+    last_began: Mutex<Option<Instant>>,
+    /// The last round that ended.
+    latest: watch::Sender<Option<Round<T>>>,
+    /// Wakes the task that runs background rounds.
+    requested: Notify,
 }
 
 #[derive(Debug)]
@@ -47,10 +50,9 @@ impl<T> SingleFlight<T> {
         Self {
             begun: AtomicU64::new(0),
             pause,
-            state: Mutex::new(State {
-                began: None,
-                latest: None,
-            }),
+            last_began: Mutex::new(None),
+            latest: watch::Sender::new(None),
+            requested: Notify::new(),
         }
     }
 
@@ -67,38 +69,75 @@ impl<T> SingleFlight<T> {
             .await
     }
 
+    /// Asks the background task for a round, without waiting for it.
+    pub fn request(&self) {
+        self.requested.notify_one();
+    }
+
+    /// Waits between two background rounds: first for `pause`, and then until a round is requested or `interval` has
+    /// passed in total.
+    pub async fn idle(&self, pause: Duration, interval: Duration) {
+        sleep(pause.min(interval)).await;
+        drop(timeout(interval.saturating_sub(pause), self.requested.notified()).await);
+    }
+
     async fn reuse_or_run<F: Future<Output = T>>(
         &self,
         is_usable: impl Fn(&Round<T>) -> bool,
         round: impl FnOnce() -> F,
     ) -> Arc<T> {
-        let mut state = self.state.lock().await;
-        if let Some(latest) = state.latest.as_ref().filter(|latest| is_usable(latest)) {
+        let mut last_began = self.last_began.lock().await;
+        if let Some(latest) = self.latest.borrow().as_ref()
+            && is_usable(latest)
+        {
             return Arc::clone(&latest.result);
         }
-        if let Some(due) = state
-            .began
-            .map(|began| began + self.pause)
-            .filter(|due| *due > Instant::now())
+
+        if let Some(began) = *last_began
+            && began + self.pause > Instant::now()
         {
-            sleep_until(due).await;
+            sleep_until(began + self.pause).await;
         }
-        state.began = Some(Instant::now());
+
+        *last_began = Some(Instant::now());
         let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
         let result = Arc::new(Box::pin(round()).await);
-        state.latest = Some(Round {
+        self.latest.send_replace(Some(Round {
             number,
             ended: Instant::now(),
             result: Arc::clone(&result),
-        });
+        }));
         result
+    }
+}
+
+impl SingleFlight<bool> {
+    /// Asks the background task for a round, and waits for one that begins after this call. An earlier round may have
+    /// missed the change that the caller needs, so it ends the wait only if it makes `is_done` true.
+    ///
+    /// Returns whether the round succeeded within `wait_max`, or `is_done` is true. Each waiting call holds a permit of
+    /// `waiters`. If no permit is left, this returns `false` immediately.
+    pub async fn request_and_wait(&self, waiters: &Semaphore, wait_max: Duration, is_done: impl Fn() -> bool) -> bool {
+        let too_old = self.begun.load(Ordering::SeqCst);
+        self.request();
+        let Ok(_permit) = waiters.try_acquire() else {
+            return false;
+        };
+
+        let mut rounds = self.latest.subscribe();
+        let ended = rounds.wait_for(|latest| latest.as_ref().is_some_and(|round| round.number > too_old) || is_done());
+        let succeeded = match timeout(wait_max, ended).await {
+            Ok(Ok(latest)) => latest.as_ref().is_some_and(|round| *round.result),
+            Ok(Err(_)) | Err(_) => false,
+        };
+        succeeded || is_done()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
     use futures::future::{join, join_all};
-    use tokio::time::{sleep, timeout};
 
     use super::*;
 
@@ -148,6 +187,32 @@ mod tests {
         assert_eq!(
             join_all([0, 1, 2, 19, 21, 30, 100].map(call)).await,
             [0, 20, 20, 20, 40, 40, 100]
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_share_the_next_background_round_and_their_number_is_limited() {
+        let rounds = SingleFlight::<bool>::default();
+        let waiters = Semaphore::new(3);
+        let begun = Instant::now();
+        let task = async {
+            loop {
+                rounds.next(|| sleep(Duration::from_millis(100)).map(|()| true)).await;
+                rounds.idle(SECOND, 60 * SECOND).await;
+            }
+        };
+        let call = async |arrival_ms| {
+            sleep(Duration::from_millis(arrival_ms)).await;
+            let succeeded = rounds.request_and_wait(&waiters, 4 * SECOND, || false).await;
+            (succeeded, begun.elapsed().as_millis())
+        };
+        let calls = tokio::select! {
+            calls = join_all([50, 200, 300, 400, 5_000].map(call)) => calls,
+            never = task => never,
+        };
+        assert_eq!(
+            calls,
+            [(true, 1_200), (true, 1_200), (true, 1_200), (false, 400), (true, 5_100)]
         );
     }
 

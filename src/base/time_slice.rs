@@ -1,4 +1,4 @@
-//! Keeps the calls of clients, and those that peers forward, from delaying the node's other tasks.
+//! Keeps client calls, including calls that peers forward, from delaying the node's other tasks.
 //!
 //! The runtime runs tasks in the order in which they were woken. If a read barrier wakes thousands of calls at once,
 //! a Raft heartbeat would wait for all of them, and the node would lose its leadership.
@@ -7,7 +7,8 @@
 //! - The calls share a time slice. Once they have used it up, they wait outside the runtime's queue until a
 //!   thread has run its other tasks and polled its sockets and timers. No timer is involved, so an idle node adds no
 //!   delay.
-//! - Waiting tasks take turns by connection, so a connection with thousands of calls delays another by one of them.
+//! - Waiting tasks take turns by connection. A connection with thousands of calls therefore delays another connection
+//!   by only one call.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -64,8 +65,8 @@ impl TimeSlice {
 }
 
 impl Queue {
-    /// Runs `task` within the time slice. Its first poll does not wait, so that a call always reaches the point at which
-    /// its memory is counted.
+    /// Runs `task` within the time slice. Its first poll does not wait, so that a call always reaches the point at
+    /// which its memory is counted.
     ///
     /// `task` must not contain another call of this function, because each could wait for a turn that the other has.
     pub async fn run<F: Future>(&self, mut task: Pin<&mut F>) -> F::Output {

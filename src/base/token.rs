@@ -3,7 +3,7 @@
 //! # Contract
 //! ```text
 //! byte 0      format: 1, or 2 if the body starts with a timeline
-//! byte 1      kind (`Token::KIND`), so that one kind of token is never accepted as another
+//! byte 1      kind (`Token::KIND`), so that a token is never accepted as a different kind
 //! bytes 2-17  first half of HMAC-SHA256(cluster key, format | kind | body)
 //! bytes 18..  body: the timeline (u64, big endian) in format 2, then an encoded message
 //! ```
@@ -11,9 +11,9 @@
 //! be opened, so their contents can be trusted. The caller must still check that the token belongs to the request's
 //! namespace. Tokens are not encrypted.
 //!
-//! A restored cluster keeps the key of its source, but has a *timeline* of its own. A token that the source issued
-//! after the restore point could match a different history here, so only the tokens of activities and of Nexus
-//! completions are valid across timelines.
+//! A restored cluster keeps the key of its source cluster, but gets a new *timeline*: a random number that its tokens
+//! carry. A token that the source issued after the restore point could match a different history in the restored
+//! cluster. Tokens from another timeline are therefore rejected, except for activities and Nexus completions.
 
 use std::sync::Arc;
 

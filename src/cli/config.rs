@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{bail, ensure};
-use bristlecone_base::config::{self, Problem, Setting, Severity};
+use bristlecone_base::config_file::read_file;
+use bristlecone_config::{self as config, Problem, Setting, Severity};
 use bristlecone_node::PeerTlsOptions;
 use bristlecone_node::server::settings::Settings;
 use clap::{Args as _, Subcommand};
@@ -162,7 +163,9 @@ fn check(args: Args) -> Report {
         report.add(path.display().to_string(), problems);
         let merged = flags.clone().or(Settings::from_file(&path).unwrap_or_default());
         check_files(&merged, &mut report);
-        nodes.push((merged, named.filter(|_| dynamic_config.is_none())));
+        // --dynamic-config overrides the path in the file.
+        let named = if dynamic_config.is_some() { None } else { named };
+        nodes.push((merged, named));
     }
     dynamic_files.extend(dynamic_config);
     let mut all_files: Vec<_> = dynamic_files
@@ -197,7 +200,7 @@ fn check_files(settings: &Settings, report: &mut Report) {
 /// Returns the problems in a node configuration file, and the path of the dynamic configuration that it refers to.
 fn check_node_file(path: &Path, flags: &Settings) -> (Vec<Problem>, Option<PathBuf>) {
     let error = |line, key: &str, message: &str| Problem::new(Severity::Error, line, key, message.trim());
-    let text = match config::read_file(path) {
+    let text = match read_file(path) {
         Ok(text) => text,
         Err(cause) => return (vec![error(None, "", &format!("cannot read the file: {cause}"))], None),
     };

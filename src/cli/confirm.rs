@@ -14,7 +14,7 @@ const SAMPLE_IDS: usize = 5;
 /// The flag of commands that delete in bulk.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Confirmation {
-    /// Do not ask for confirmation. Required without a terminal.
+    /// Do not ask for confirmation. Required with JSON output, or when standard input is not a terminal.
     #[arg(long, short)]
     pub(crate) yes: bool,
 }

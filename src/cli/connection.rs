@@ -81,7 +81,8 @@ pub(super) struct ConnectionFlags {
     #[arg(long, env = "TEMPORAL_TLS_CLIENT_CERT_DATA", allow_hyphen_values = true, hide = true)]
     tls_cert_data: Option<String>,
     /// PEM file with the client certificate's key. Each --tls-*-path flag has a --tls-*-data variant for PEM text.
-    #[arg(long, env = "TEMPORAL_TLS_CLIENT_KEY_PATH", hide_env_values = true, value_name = "FILE", help_heading = HEADING)]
+    #[arg(long, env = "TEMPORAL_TLS_CLIENT_KEY_PATH", hide_env_values = true)]
+    #[arg(value_name = "FILE", help_heading = HEADING)]
     tls_key_path: Option<PathBuf>,
     #[arg(
         long,
@@ -300,7 +301,8 @@ impl PemSetting {
 /// # Errors
 /// The file cannot be read, or has no key.
 pub(super) fn read_api_key(path: &Path) -> anyhow::Result<String> {
-    let text = bristlecone_base::config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text =
+        bristlecone_base::config_file::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
     let key = text
         .lines()
         .map(str::trim)
@@ -310,7 +312,8 @@ pub(super) fn read_api_key(path: &Path) -> anyhow::Result<String> {
 }
 
 fn read_config_file(path: &Path) -> anyhow::Result<ConfigFile> {
-    let text = bristlecone_base::config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text =
+        bristlecone_base::config_file::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
     // The parser's own rendering quotes the line, which may hold a key.
     toml::from_str(&text).map_err(|error| {
         let offset = error.span().map_or(0, |span| span.start);

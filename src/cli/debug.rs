@@ -17,7 +17,7 @@ pub(super) enum Command {
     },
     /// Count the rows in each table of a stopped node's state store.
     Rows(rows::Rows),
-    /// Print the --locality that follows from a Kubernetes node's topology labels. The Helm chart runs this.
+    /// Print the --locality for a Kubernetes node, based on its topology labels. The Helm chart runs this.
     KubernetesLocality(kubernetes::Args),
 }
 

@@ -1,4 +1,4 @@
-//! Parses the durations of flags, which have Go's syntax with the extra unit `d`.
+//! Parsers for flags that take a duration. The syntax is Go's, with the extra unit `d` for days.
 
 use std::time::Duration;
 

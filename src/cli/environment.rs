@@ -1,4 +1,4 @@
-//! Environment variables as a source of flag values.
+//! Parses the command line together with the environment variables that can supply flag values.
 //!
 //! # Contract
 //! A variable counts as unset if it is empty or holds a Kubernetes service link: a service `bristlecone-metrics` sets
@@ -78,9 +78,10 @@ impl Variables {
         let variable = |arg: &Arg| {
             let name = arg.get_env()?;
             let id = arg.get_id().as_str();
-            let values = matches
-                .get_raw(id)
-                .filter(|_| matches.value_source(id) == Some(ValueSource::EnvVariable))?;
+            if matches.value_source(id) != Some(ValueSource::EnvVariable) {
+                return None;
+            }
+            let values = matches.get_raw(id)?;
             Some(Variable {
                 name: name.display().to_string(),
                 flag: format!("--{}", arg.get_long()?),

@@ -1,4 +1,5 @@
-//! The grammar of the command line, and the tests that hold every command to it. The CLI reference quotes it.
+//! The naming rules for commands and flags, and the tests that check every command against them. The CLI reference
+//! quotes the rules.
 
 use std::collections::BTreeMap;
 
@@ -142,7 +143,8 @@ fn a_flag_has_one_form() {
             }
             // Sources and destinations are of several kinds. `set` assigns to the names that other verbs select.
             let is_free = ["from", "to", "max", "per-key", "key"].contains(&long);
-            let form = (arg.get_short(), placeholder(arg).filter(|_| !is_free));
+            let value_name = if is_free { None } else { placeholder(arg) };
+            let form = (arg.get_short(), value_name);
             assert_eq!(
                 *by_long.entry(long.to_owned()).or_insert_with(|| form.clone()),
                 form,

@@ -264,7 +264,7 @@ Examples:
   # Report what can be recovered from one of three disks
   bristlecone cluster recover --data-dir n1
 
-  # The same for two of five disks, using the backups for the shards that they lack
+  # The same for two of five disks, using the backups for the shards that are on neither disk
   bristlecone cluster recover --data-dir n1 --data-dir n2 --from s3://bucket/backups
 
   # Start a new cluster from one disk
@@ -384,7 +384,7 @@ Exit codes:
 
 pub(super) const WORKFLOW_LIMIT: &str = "\
 Examples:
-  # At most 10 exports at once, and at most 50 workflows of any type for each fairness key
+  # At most 10 exports at a time, and at most 50 workflows of any type for each fairness key
   bristlecone workflow limit set -n shop --type Export --max 10
   bristlecone workflow limit set -n shop --all-types --per-key 50
 
@@ -407,7 +407,7 @@ Examples:
   bristlecone retention describe -n shop
   bristlecone retention unset -n shop completed
 
-  # Take back a retention that was shortened with Temporal's tools
+  # Undo a shorter retention that was set with Temporal's tools, before it deletes any runs
   bristlecone retention undo -n shop";
 
 pub(super) const DOCTOR: &str = "\

@@ -1,4 +1,5 @@
-//! Explains an unknown command: names the command of the `temporal` CLI, or of ours, that the user probably means.
+//! Suggests what the user probably meant by an unknown command: a command of the `temporal` CLI, or a similar command
+//! of ours.
 
 use clap::Command;
 
@@ -68,7 +69,11 @@ pub(super) fn unknown_command(root: &Command, arguments: &[&str]) -> Option<Stri
         .collect();
     let (parent, depth) = resolve(root, &words);
     let (known, rest) = words.split_at_checked(depth)?;
-    let unknown = rest.first().filter(|_| parent.has_subcommands())?;
+    if !parent.has_subcommands() {
+        return None;
+    }
+    let unknown = rest.first()?;
+
     let typed = [known, &[*unknown]].concat().join(" ");
     if let Some(command) = temporal_command(&words) {
         return Some(format!(
@@ -94,7 +99,7 @@ pub(super) fn resolve<'a>(root: &'a Command, words: &[&str]) -> (&'a Command, us
     let mut depth = 0;
     while let Some(child) = words.get(depth).and_then(|word| command.find_subcommand(word)) {
         command = child;
-        depth = depth + 1;
+        depth += 1;
     }
     (command, depth)
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use bristlecone_base::config::read_file;
+use bristlecone_base::config_file::read_file;
 use bristlecone_base::tls::reload::Files;
 use bristlecone_base::tls::{http_client, trusting, unix_now};
 use reqwest::Url;

@@ -79,7 +79,7 @@ enum Outcome {
 
 /// A durable-workflow server that implements Temporal's gRPC API and needs no external database.
 #[derive(Debug, Parser)]
-#[command(name = "bristlecone", version, after_help = help::MAIN)]
+#[command(name = "bristlecone", version = version::summary(), after_help = help::MAIN)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -89,9 +89,10 @@ struct Cli {
 enum Command {
     /// Run a cluster node.
     ///
-    /// On its first start, a node creates a cluster with others (--bootstrap-expect and --join) or alone (--bootstrap),
-    /// or joins one (--join). With none of these flags, it waits for `bristlecone cluster join`. Later starts use
-    /// --join only to find members that have moved.
+    /// On its first start, a node needs a cluster. Use --bootstrap to create a cluster of one node, --bootstrap-expect
+    /// with --join to create a cluster together with other nodes, or --join alone to join an existing cluster. Without
+    /// these flags, the node waits for `bristlecone cluster join`. On later starts, --join is used only to find members
+    /// whose addresses have changed.
     ///
     /// Flags override environment variables, which override the file given with --config.
     #[command(after_help = help::START)]
@@ -112,8 +113,8 @@ enum Command {
     Shard(shard::Command),
     /// Check a cluster's clocks, disks, limits, certificates, versions and settings, and write a support bundle.
     ///
-    /// Needs the cluster's admin role, but no quorum. With --data-dir, it checks this machine instead, before a node is
-    /// started or when it does not start.
+    /// Needs the cluster's admin role, and works without a quorum. With --data-dir, it checks this machine instead of a
+    /// cluster. Use that before a node's first start, or when a node fails to start.
     #[command(after_help = help::DOCTOR)]
     Doctor(Box<doctor::Args>),
     /// Manage API keys, and check credentials.
@@ -128,7 +129,7 @@ enum Command {
     /// Show the usage of namespaces, and soft-delete or undelete them.
     #[command(subcommand, after_help = help::NAMESPACE)]
     Namespace(namespace::Command),
-    /// List and release quarantined workflows.
+    /// List and release the workflows that were quarantined because their data could not be processed.
     #[command(subcommand)]
     Quarantine(quarantine::Command),
     /// Show and change how long a namespace keeps closed runs, by their outcome.
@@ -137,7 +138,7 @@ enum Command {
     /// Verify or rebuild the visibility index.
     #[command(subcommand, after_help = help::VISIBILITY)]
     Visibility(visibility::Command),
-    /// Inspect, verify and export archived workflows.
+    /// Inspect, verify, export and delete archived workflows.
     #[command(subcommand)]
     Archive(archive::Command),
     /// Back up a cluster, and list, verify, prune and restore backups.
@@ -176,7 +177,8 @@ enum Server {
     StartDev(start_dev::Args),
 }
 
-/// Parses the process's arguments, runs the command and ends the process. Returns only if no command was run.
+/// Parses the process's arguments, runs the command and ends the process. Returns only if no command was run, as with
+/// `--help` or a usage error.
 pub fn run() -> ExitCode {
     let _flush = FlushOnDrop;
     let argv = start_dev::drop_unknown(start_dev::as_test_server(as_plugin(std::env::args_os().collect())));
@@ -190,6 +192,7 @@ pub fn run() -> ExitCode {
         Ok(parsed) => parsed,
         Err((error, variable)) => return report_usage(error, variable, &arguments),
     };
+
     let runs_node = matches!(
         cli.command,
         Command::Start(_) | Command::StartDev(_) | Command::Server(_)
@@ -204,9 +207,11 @@ pub fn run() -> ExitCode {
             Command::Backup(_) | Command::Cluster(_) | Command::Archive(_) | Command::Workflow(_)
         )
     {
-        // These write payloads and keys, also through RocksDB, which takes no file mode.
+        // These commands write payloads and keys to disk. RocksDB has no option for the mode of its files, so use the
+        // umask to keep them private.
         umask(umask(Mode::empty()) | Mode::RWXG | Mode::RWXO);
     }
+
     let code: u8 = match dispatch(cli.command) {
         Ok(Outcome::Done) => 0,
         Ok(Outcome::Unhealthy) => 2,
@@ -221,23 +226,26 @@ pub fn run() -> ExitCode {
     stdio::exit(code.into())
 }
 
-/// Prints an error of the parser, or the help or version, which clap also returns as errors. `variable` is the
-/// environment variable that caused the error.
+/// Prints a usage error, or the help or the version, which clap also returns as errors. `variable` is the environment
+/// variable that caused the error, if any.
 fn report_usage(error: clap::Error, variable: Option<String>, arguments: &[&str]) -> ExitCode {
     if !error.use_stderr() {
         // Ignore a closed standard output.
         drop(error.print());
         return ExitCode::SUCCESS;
     }
+
     let error = match hints::unknown_command(&Cli::command(), arguments) {
         Some(hint) => clap::Error::raw(ErrorKind::InvalidSubcommand, hint + "\n"),
         None => error,
     };
     let cause = variable.map(|variable| format!("the environment variable {variable} is invalid"));
+
     if output::is_json() {
         let text = error.to_string();
         let paragraphs = text.trim_start_matches("error: ").split("\n\n");
-        let paragraphs = paragraphs.take_while(|it| !it.starts_with("Usage:") && !it.starts_with("For more"));
+        let paragraphs =
+            paragraphs.take_while(|paragraph| !paragraph.starts_with("Usage:") && !paragraph.starts_with("For more"));
         output::error(
             paragraphs
                 .map(str::trim)
@@ -307,6 +315,20 @@ mod tests {
     #[test]
     fn clap_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn version_flag_names_the_commit_and_the_build() {
+        use bristlecone_node::{BUILD, COMMIT, VERSION};
+
+        for flag in ["--version", "-V"] {
+            let shown = Cli::try_parse_from(["bristlecone", flag]).unwrap_err();
+            assert_eq!(shown.kind(), ErrorKind::DisplayVersion);
+            assert_eq!(
+                shown.to_string(),
+                format!("bristlecone {VERSION} (commit {COMMIT}, {BUILD} build)\n")
+            );
+        }
     }
 
     #[test]

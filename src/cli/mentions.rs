@@ -1,4 +1,5 @@
-//! Tests that the commands and flags exist that pages, messages, alerts, charts and the console tell users to run.
+//! Finds every `bristlecone` command that the documentation, messages, alerts, charts and the console mention, and
+//! tests that the command and its flags exist.
 
 use std::fs;
 use std::path::Path;
@@ -60,7 +61,7 @@ fn wrong_commands_and_flags_are_found() {
     let problems = |line| {
         mentions(&cli, line)
             .into_iter()
-            .filter_map(|it| problem(&cli, it))
+            .filter_map(|mention| problem(&cli, mention))
             .count()
     };
     let wrong = [
@@ -98,7 +99,7 @@ fn mentions<'a>(cli: &Command, line: &'a str) -> Vec<&'a str> {
         .split('`')
         .skip(1)
         .step_by(2)
-        .filter(|span| !NOT_COMMANDS.iter().any(|it| span.starts_with(it)));
+        .filter(|span| !NOT_COMMANDS.iter().any(|prefix| span.starts_with(prefix)));
     found.extend(
         spans
             .filter(|span| first_command(span).is_some())

@@ -1,10 +1,12 @@
 //! Finds the environment variables that a flag on the command line overrides.
 //!
 //! # Contract
-//! clap lets a flag override its own variable. Here it also overrides the variable of every flag that it conflicts
-//! with, so that `--api-key-file` works while `TEMPORAL_API_KEY` is set. Conflicts come from the command's definition,
-//! and from tables of alternatives for those that clap cannot check: they depend on a value, or on a configuration
-//! file. Two conflicting flags, or two conflicting variables, are still the command's to reject.
+//! clap lets a flag override its own variable. This module also lets it override the variable of every flag that it
+//! conflicts with, so that `--api-key-file` works while `TEMPORAL_API_KEY` is set.
+//!
+//! Most conflicts come from the command's definition. Conflicts that depend on a value or on a configuration file are
+//! unknown to clap, and come from the `ALTERNATIVES` tables. The command itself must still reject two conflicting
+//! flags, or two conflicting variables.
 
 use std::ffi::{OsStr, OsString};
 

@@ -5,8 +5,8 @@
 use std::fs;
 use std::path::Path;
 
-use bristlecone_base::config::{KEYS, Scope};
 use bristlecone_base::prometheus::catalog::{self, Buckets, Kind, Metric};
+use bristlecone_config::{KEYS, Scope};
 use clap::builder::PossibleValue;
 use clap::{Arg, Args as _, Command, CommandFactory};
 
@@ -229,10 +229,8 @@ fn option_item(arg: &Arg) -> String {
         if !values.is_empty() && values != ["`true`", "`false`"] {
             item += &format!(" Values: {}.", values.join(", "));
         }
-        if let Some(default) = arg
-            .get_default_values()
-            .first()
-            .filter(|_| !arg.is_hide_default_value_set())
+        if !arg.is_hide_default_value_set()
+            && let Some(default) = arg.get_default_values().first()
         {
             item += &format!(" Default: `{}`.", default.display());
         }
@@ -251,7 +249,7 @@ fn value_item(value: &PossibleValue) -> String {
     format!("`{}`{help}", value.get_name())
 }
 
-/// Escapes what Markdown would take for emphasis or HTML, except in code spans.
+/// Escapes what Markdown would interpret as emphasis or HTML, except in code spans.
 fn escape(text: &str) -> String {
     let escape_part = |(index, part): (usize, &str)| {
         if index.is_multiple_of(2) {

@@ -29,19 +29,25 @@ const PREVIEW_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Show the retention of each outcome, and the changes that are in their grace period.
+    /// Show the retention of each outcome, and any changes that are still in their grace period.
+    ///
+    /// When a retention is shortened with Temporal's tools, the change deletes no runs until a grace period has passed.
     Describe(Scope),
     /// Set the retention of the named outcomes. Requires the namespace's admin role.
     ///
-    /// The change also applies to runs that are already closed. If it shortens the retention of any, the command shows
-    /// them, and asks first. A confirmed change has no grace period.
+    /// The change also applies to runs that have already closed. If it shortens their retention, the command shows the
+    /// affected runs and asks for confirmation. Once you confirm, there is no grace period: runs that are past the new
+    /// retention are deleted permanently.
     Set(SetArgs),
     /// Reset outcomes to the namespace's default retention. Requires the namespace's admin role.
     Unset(UnsetArgs),
-    /// Take back the changes that are in their grace period. Requires the namespace's admin role.
-    Undo(Scope),
-    /// Show what the changes in their grace period will delete, and ask whether to end it now. Requires the
+    /// Undo the retention changes that are still in their grace period, so that they delete no runs. Requires the
     /// namespace's admin role.
+    Undo(Scope),
+    /// End the grace period of a shortened retention now. Requires the namespace's admin role.
+    ///
+    /// This permanently deletes the runs that are past the new retention. The command shows them and asks for
+    /// confirmation first.
     Confirm(ChangeArgs),
 }
 
@@ -60,7 +66,7 @@ pub(super) struct SetArgs {
     /// terminated and continued-as-new.
     #[arg(value_name = "OUTCOME=DURATION", value_parser = parse_entry, group = "retentions")]
     outcomes: Vec<(String, String)>,
-    /// The retention of the outcomes that have none of their own.
+    /// The retention for all outcomes that do not have their own.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse, group = "retentions")]
     default: Option<Duration>,
     #[command(flatten)]
@@ -70,7 +76,8 @@ pub(super) struct SetArgs {
 #[derive(Debug, clap::Args)]
 pub(super) struct UnsetArgs {
     /// The outcomes to reset.
-    #[arg(value_name = "OUTCOME", required = true, value_parser = PossibleValuesParser::new(OUTCOMES.map(|it| it.1)))]
+    #[arg(value_name = "OUTCOME", required = true)]
+    #[arg(value_parser = PossibleValuesParser::new(OUTCOMES.map(|(_, name)| name)))]
     outcomes: Vec<String>,
     #[command(flatten)]
     change: ChangeArgs,
@@ -99,7 +106,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
                 let undo = preview(&scope, PreviewRetentionRequest::default())
                     .await?
                     .pending
-                    .and_then(|it| it.undo);
+                    .and_then(|pending| pending.undo);
                 update(
                     &scope,
                     undo.context("there is nothing to undo: no change is in its grace period")?,
@@ -193,9 +200,10 @@ async fn apply(
         let confirmed = call_with_retries(&scope.target, async |admin| {
             admin.confirm_retention(confirmation.clone()).await
         });
-        confirmed
-            .await
-            .context("the retention is set, but its grace period may still be running")?;
+        confirmed.await.context(
+            "the retention is set, but its grace period may still be running; check with `bristlecone retention \
+             describe`",
+        )?;
     }
     Ok(())
 }
@@ -228,7 +236,8 @@ async fn connect(scope: &Scope) -> anyhow::Result<WorkflowServiceClient<ApiChann
 }
 
 fn describe_loss(namespace: &str, loss: &RetentionLoss) -> String {
-    let count = |runs: Option<i64>| runs.map_or("unknown (the count did not finish)".to_owned(), |it| it.to_string());
+    let count =
+        |runs: Option<i64>| runs.map_or("unknown (the count did not finish)".to_owned(), |runs| runs.to_string());
     let mut lines = vec![
         format!(
             "This shortens the retention of namespace {namespace:?}: {}",
@@ -236,7 +245,7 @@ fn describe_loss(namespace: &str, loss: &RetentionLoss) -> String {
         ),
         format!("Closed runs that it applies to: {}", count(loss.closed_runs)),
         format!(
-            "Of those, deleted at once and permanently: {}",
+            "Of those, deleted immediately and permanently: {}",
             count(loss.expired_runs)
         ),
     ];
@@ -259,7 +268,7 @@ fn print(output: Output, info: &NamespaceInfo, config: &NamespaceConfig, pending
     let default = duration_nanos(config.workflow_execution_retention_ttl.as_ref());
     let outcomes =
         OUTCOMES.map(|(status, name)| (name, *own.get(&status).unwrap_or(&default), !own.contains_key(&status)));
-    let pending = pending.map(|it| (format_time(it.until.as_ref().map_or(0, nanos)), it.changes));
+    let pending = pending.map(|pending| (format_time(pending.until.as_ref().map_or(0, nanos)), pending.changes));
     match output {
         Output::Json => {
             let outcomes = outcomes.into_iter().map(|(name, period, is_default)| {
@@ -308,7 +317,8 @@ fn print(output: Output, info: &NamespaceInfo, config: &NamespaceConfig, pending
 fn parse_entry(text: &str) -> anyhow::Result<(String, String)> {
     let (outcome, period) = text.split_once('=').context("expected OUTCOME=DURATION")?;
     let key = format!("{KEY_PREFIX}{outcome}");
-    retention::outcome_of(&key).ok_or_else(|| anyhow!("the outcomes are {}", OUTCOMES.map(|it| it.1).join(", ")))?;
+    retention::outcome_of(&key)
+        .ok_or_else(|| anyhow!("the outcomes are {}", OUTCOMES.map(|(_, name)| name).join(", ")))?;
     retention::period_of(period).context("expected a duration such as 36h or 90d")?;
     Ok((key, period.to_owned()))
 }

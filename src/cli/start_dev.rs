@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_api::console::ConsoleOptions;
-use bristlecone_base::config::{self, Setting};
 use bristlecone_base::stdio::{self, Urgency};
+use bristlecone_config::{self as config, Setting};
 use bristlecone_node::server::ServerInfo;
 use bristlecone_node::server::archival_flags::ArchivalFlags;
 use bristlecone_node::server::console_flags::{ConsoleFlags, parse_ip};
@@ -69,7 +69,7 @@ pub(super) struct Args {
     /// IP address for the web console [default: --ip].
     #[arg(long, value_name = "IP", value_parser = parse_ip)]
     ui_ip: Option<IpAddr>,
-    /// Path below which the web console is served, such as /temporal behind a proxy [default: /].
+    /// URL path prefix of the web console, such as /temporal behind a proxy [default: /].
     #[arg(long, value_name = "PATH")]
     ui_public_path: Option<String>,
     /// Ignored: the web console is built in.
@@ -96,7 +96,7 @@ pub(super) struct Args {
     /// File with keys that have the cluster's admin role, one per line. Turns authorization on.
     #[arg(long, value_name = "FILE")]
     admin_key_file: Option<PathBuf>,
-    /// Where namespaces archive to unless they name a URI [default: the directory bristlecone-archive next to
+    /// Archival URI for namespaces that do not set their own [default: the directory bristlecone-archive next to
     /// --db-filename, or a temporary directory].
     #[arg(long, value_name = "URI")]
     archival_uri: Option<String>,
@@ -123,7 +123,8 @@ pub(super) struct Args {
     /// Serve the metrics port without TLS or authorization.
     #[arg(long)]
     metrics_insecure: bool,
-    /// Allow listening on a non-loopback address without TLS or authorization. This does not disable either.
+    /// Allow listening on a non-loopback address without TLS or authorization. If they are configured, they still
+    /// apply.
     #[arg(long)]
     insecure: bool,
 }
@@ -245,11 +246,11 @@ fn console(args: &Args) -> anyhow::Result<Option<ConsoleOptions>> {
         );
         return Ok(None);
     }
-    let default = args
-        .port
-        .checked_add(UI_PORT_OFFSET)
-        .filter(|_| args.port != 0)
-        .unwrap_or(0);
+    let default = if args.port == 0 {
+        0
+    } else {
+        args.port.checked_add(UI_PORT_OFFSET).unwrap_or(0)
+    };
     let public_path = args.ui_public_path.clone();
     let codec_endpoint = args.ui_codec_endpoint.clone();
     let port = args.ui_port.or(Some(default));

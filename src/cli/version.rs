@@ -1,6 +1,8 @@
 //! `bristlecone version`: prints the version, the commit and the kind of build.
 
-use bristlecone_node::{BUILD, COMMIT};
+use std::sync::LazyLock;
+
+use bristlecone_node::{BUILD, COMMIT, VERSION};
 use bristlecone_proto::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
 use serde_json::json;
 
@@ -16,16 +18,15 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
-    let version = bristlecone_node::VERSION;
     match args.output {
         Output::Table => {
-            print_line(format_args!("bristlecone {version} (commit {COMMIT})"));
+            print_line(format_args!("bristlecone {}", summary()));
             quick_build_notice().into_iter().for_each(print_line);
         }
         Output::Json => {
             print_json(&json!({
                 "name": "bristlecone",
-                "version": version,
+                "version": VERSION,
                 "commit": COMMIT,
                 "build": BUILD,
                 "feature_level_min": FEATURE_LEVEL_MIN,
@@ -34,6 +35,12 @@ pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
         }
     }
     Ok(Outcome::Done)
+}
+
+/// Returns what `version` and `--version` print after the program's name.
+pub(super) fn summary() -> &'static str {
+    static SUMMARY: LazyLock<String> = LazyLock::new(|| format!("{VERSION} (commit {COMMIT}, {BUILD} build)"));
+    &SUMMARY
 }
 
 /// Returns a sentence for the user of a quick build, and `None` in a release build.

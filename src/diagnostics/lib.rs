@@ -1,7 +1,11 @@
-//! The operator's side of a node: its status and measurements, operations on its groups, and the service that other
-//! nodes call for all of these and for the engine.
+//! Reports on the state of nodes and of the cluster, for the admin service, the CLI and a node's background loops.
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | [`node`] | Builds this node's status report, fetches the reports of other nodes, and compares replicas |
+//! | [`cluster_status`] | Derives the cluster's state and problems from those reports, without any I/O |
+//! | [`doctor`] | Measures disks, links and settings for `bristlecone doctor` |
 
 pub mod cluster_status;
 pub mod doctor;
 pub mod node;
-pub mod peer_service;

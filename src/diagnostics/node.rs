@@ -1,10 +1,13 @@
-//! Operations on nodes and Raft groups: status reports, comparison of replicas, leadership transfer and retirement.
+//! Builds this node's status report, and fetches the reports of other members.
+//!
+//! The admin service, the peer service and the reconciler all use [`ClusterControl`] for this. It also transfers the
+//! leadership of a local group, because the status must list each transfer for as long as it is in progress.
 
 mod comparison;
-mod level_lock;
 mod reports;
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,15 +18,14 @@ use bristlecone_base::memory::Budget;
 use bristlecone_base::node_health::{Clocks, Disk, Health};
 use bristlecone_base::tls::ServerTls;
 use bristlecone_engine::matching::Queues;
-use bristlecone_engine::metadata::placement::BASE_IDLE_MAX;
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
-use bristlecone_engine::routing::errors::{peer_failure, reason_of, unavailable};
+use bristlecone_engine::routing::errors::{reason_of, unavailable};
 use bristlecone_engine::routing::{Result, Router};
 use bristlecone_engine::shard::Quotas;
+use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::admin::ConnectionFailure;
 use bristlecone_proto::node::{
-    Done, MoveStatus, NodeStatus, Request, ShardControl, StatusReply, StatusRequest, StopPhase, request, response,
-    shard_control,
+    MoveStatus, NodeStatus, Request, StatusReply, StatusRequest, StopPhase, request, response,
 };
 use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::reply;
@@ -35,7 +37,6 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 pub use comparison::Comparison;
-pub use level_lock::LocalLevels;
 pub use reports::{RETURN_GRACE, Reports};
 
 /// How long a leadership transfer waits for the shard to commit its last batch.
@@ -64,6 +65,21 @@ pub struct NodeInfo {
     pub cores: u32,
     /// When the node started.
     pub started: Instant,
+}
+
+/// The feature levels of this process and of its data directory.
+pub trait LocalLevels: Debug + Send + Sync + 'static {
+    /// Returns the levels that this process supports.
+    fn supported(&self) -> FeatureLevels;
+
+    /// Returns the level that a binary must support to use the data directory.
+    fn locked(&self) -> u32;
+
+    /// Durably raises [`LocalLevels::locked`] to at least `level`.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if this process does not support the level, or `UNAVAILABLE` if the write fails.
+    fn lock(&self, level: u32) -> BoxFuture<'_, Result<()>>;
 }
 
 /// The sources of the measurements in this node's status.
@@ -230,21 +246,20 @@ impl ClusterControl {
 
     /// Returns the status of this node and its replicas.
     pub fn local_status(&self) -> StatusReply {
-        let (
-            info,
-            Sensors {
-                disk,
-                clocks,
-                memory,
-                tls,
-                ..
-            },
-        ) = (&self.info, &self.sensors);
+        let info = &self.info;
+        let Sensors {
+            disk,
+            clocks,
+            memory,
+            tls,
+            ..
+        } = &self.sensors;
         let (data_bytes, free_bytes) = disk.usage();
         let unready_reason = self.health.unready_reason();
         let view = self.router.meta();
         let members = || view.present_nodes();
         let last_seen_ms = |node| Some((node, u64::try_from(self.last_seen(node)?.as_millis()).ok()?));
+
         let node = NodeStatus {
             node_id: info.node_id,
             name: info.name.clone(),
@@ -290,6 +305,7 @@ impl ClusterControl {
             working_bytes: disk.working_bytes(),
             disk_full_in_seconds: disk.time_until_full().map(|time| time.as_secs()),
         };
+
         let groups: Vec<GroupStatus> = self
             .groups
             .list()
@@ -303,6 +319,7 @@ impl ClusterControl {
             .iter()
             .filter_map(|shard| shard.status(&view))
             .collect();
+
         let stored = self
             .quotas()
             .stored_bytes(|group_id| self.groups.group(group_id).is_some());
@@ -311,7 +328,9 @@ impl ClusterControl {
         for shard in &mut shards {
             shard.data_bytes = size_on_disk(shard.group_id, &counts, data_bytes);
         }
-        // Statuses are asked for regularly, so the time of a stalled base runs before anyone asks for a split.
+
+        // Called for its side effect. The status is requested regularly, so this notices when a backup's base stops
+        // making progress, before anyone requests a split and needs to know for how long.
         self.base_idle_for();
         StatusReply {
             node: Some(node),
@@ -360,49 +379,6 @@ impl ClusterControl {
         status
     }
 
-    /// Transfers the leadership of a group to its replica on node `to`, whichever node leads it now.
-    ///
-    /// # Errors
-    /// `UNAVAILABLE` if the leader is unknown or unreachable, or an error of
-    /// [`ClusterControl::transfer_local_leader`] on the leader.
-    pub async fn transfer_leader(&self, group_id: u64, to: u64, deadline: Instant) -> Result<()> {
-        self.router.metadata().lost_quorums().check(group_id)?;
-        // Ask the target, because this node may have no replica.
-        let time = deadline.saturating_duration_since(Instant::now());
-        let report = self.ask_status(to, StatusRequest::default(), time).await;
-        let report = report.map_err(|reason| unavailable(&format!("node {to} does not respond: {reason}")))?;
-        if report.node.as_ref().is_some_and(|node| node.disk_hung_ms > 0) {
-            return Err(reply::failed_precondition(format!(
-                "the disk of node {to} hangs, so it cannot lead"
-            )));
-        }
-        let replica = report.groups.iter().find(|replica| replica.group_id == group_id);
-        let leader = replica.map(|replica| replica.leader).filter(|leader| *leader != 0);
-        let Some(leader) = leader else {
-            return Err(unavailable(&format!("group {group_id} has no leader; retry")));
-        };
-        if leader == self.info.node_id {
-            return self.transfer_local_leader(group_id, to).await;
-        }
-        let control = ShardControl {
-            group_id,
-            kind: Some(shard_control::Kind::TransferTo(to)),
-        };
-        match self
-            .router
-            .peers()
-            .ask(leader, request::Kind::ShardControl(control), deadline)
-            .await
-        {
-            Ok(Some(response::Kind::Done(_))) => Ok(()),
-            Ok(Some(response::Kind::Failed(rejection))) => Err(rejection),
-            Ok(_) => Err(unavailable(&format!(
-                "node {leader} did not confirm the transfer of group {group_id}; retry"
-            ))),
-            Err(error) => Err(peer_failure(&error)),
-        }
-    }
-
     /// Announces that this node may be about to transfer a leadership to node `to`.
     pub fn announce_transfer(&self, to: u64) -> AnnouncedTransfer<'_> {
         self.transfer_targets.lock().push(to);
@@ -440,13 +416,16 @@ impl ClusterControl {
                 "node {to} is not a voter of group {group_id}"
             )));
         }
+
         let _announced = self.announce_transfer(to);
         let transfer = async {
             // Keep serving until the target is reachable.
             group.wait_following(to).await?;
-            let shard = (group_id != META_GROUP)
-                .then(|| self.router.local_shards().get(group_id))
-                .flatten();
+            let shard = if group_id == META_GROUP {
+                None
+            } else {
+                self.router.local_shards().get(group_id)
+            };
             // If the shard hangs, transfer its leadership anyway.
             let wait = if self.sensors.clocks.is_stalled() {
                 STALLED_BATCH_TIMEOUT
@@ -462,60 +441,15 @@ impl ClusterControl {
         }
     }
 
-    /// Checks what the metadata cannot know about a shard that is to be split. Members have `time` to respond.
-    ///
-    /// # Errors
-    /// `FAILED_PRECONDITION` if its replicas are in dispute or short of disk space, the server skips time, or a part
-    /// of a full backup that is making progress would have to be stored again.
-    pub async fn check_splittable(&self, group_id: u64, time: Duration) -> Result<()> {
-        let refuse = |reason| {
-            Err(reply::failed_precondition(format!(
-                "shard {group_id} cannot be split: {reason}"
-            )))
-        };
-        if self
-            .router
-            .local_shards()
-            .get(group_id)
-            .is_some_and(|shard| shard.skips_time())
-        {
-            return refuse("a server that can skip time has only one shard");
-        }
-        if self.router.meta().unfinished_base_rows() > 0 && self.base_idle_for() < BASE_IDLE_MAX {
-            return refuse(
-                "a full backup is being stored; retry when `bristlecone backup status` shows that it has ended, or \
-                 when it has made no progress for 5 minutes",
-            );
-        }
-        let reports = self.reports(time).await;
-        if reports.lacks_room_to_split(group_id) {
-            return refuse("the disks of too many of its replicas are nearly full");
-        }
-        if reports.is_disputed(group_id) {
-            return refuse("its replicas differ, and no majority agrees; see `bristlecone cluster health`");
-        }
-        Ok(())
-    }
-
     /// Starts a graceful shutdown of this node because it is being removed, and waits until it reaches `phase`.
     pub async fn retire_local(&self, phase: StopPhase) {
         self.health.retire(phase).await;
     }
-
-    /// Asks another node to shut down because it is being removed, and waits until it has drained or `deadline` passes.
-    pub async fn retire_peer(&self, node_id: u64, deadline: Instant) {
-        // Ignore errors, because the node may exit before it sends the response.
-        drop(
-            self.router
-                .peers()
-                .ask(node_id, request::Kind::Retire(Done {}), deadline)
-                .await,
-        );
-    }
 }
 
 /// Estimates the size of a replica from the usage `counts` of all local ones, which are before compression. The store
-/// cannot tell, because its blob files mix all slots. What `disk_bytes` has beyond the counts is not reclaimed yet.
+/// cannot report that size, because its blob files mix all slots. If `disk_bytes` exceeds the sum of the counts, the
+/// difference is space that has not been reclaimed yet, and is ignored.
 fn size_on_disk(group_id: u64, counts: &BTreeMap<u64, u64>, disk_bytes: u64) -> u64 {
     let own = counts.get(&group_id).copied().unwrap_or(0);
     let all: u128 = counts.values().copied().map(u128::from).sum();

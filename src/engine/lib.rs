@@ -2,8 +2,8 @@
 //!
 //! # Layers
 //! Each module imports only from those before it: [`nexus`], [`metadata`], [`loader`], [`visibility`], [`matching`],
-//! [`shard`], [`routing`], [`migration`]. Where a lower one has to call a higher one, it defines a trait for that one
-//! to implement: [`matching::LocalShards`] and [`shard::ClusterClient`].
+//! [`shard`], [`routing`], [`migration`]. Where an earlier module has to call a later one, the earlier module defines a
+//! trait and the later module implements it: [`matching::LocalShards`] and [`shard::ClusterClient`].
 
 pub mod loader;
 pub mod matching;

@@ -1,20 +1,25 @@
-//! Loads entities and runs from their stored rows.
+//! Loads entities and runs from their stored rows. Shards use it to fill their caches. Audits, exports and restores use
+//! it to read an entity without involving its shard's actor.
 //!
 //! # Contract
 //! The storage key of a run contains only its slot and run id, and a slot is shared by all namespaces. A run id from a
 //! request could therefore name a run of another namespace. Such ids must always be resolved through [`run`], which
 //! returns a run only if it belongs to the given namespace and workflow id.
+//!
+//! When [`entity`] or [`run`] finds a row that cannot be decoded or is missing a required field, it fails with
+//! [`LoadError::Corrupt`]. The state machine therefore never sees such a row.
 
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::entity::cold::ColdId;
 use bristlecone_machine::entity::load::Loader;
 use bristlecone_machine::{Entity, Row, Run};
-use bristlecone_proto::entity::{EntityId, Send};
+use bristlecone_proto::entity::{EntityId, Reply, Send};
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
-use bristlecone_proto::{DecodeError, Message, record};
+use bristlecone_proto::{DecodeError, Message, MissingField, Source, record};
 use bristlecone_runtime::panic_message;
 use bristlecone_runtime::planted;
 use bristlecone_storage::state::keys::{self, Attribute, EntityRow, Id, IndexValue, Key, RunRow, Slot};
@@ -40,7 +45,7 @@ pub enum LoadError {
     /// The store could not be read.
     #[error(transparent)]
     Store(#[from] Error),
-    /// The rows are inconsistent or cannot be decoded. The shard quarantines the entity.
+    /// The rows are inconsistent, are missing a required field, or cannot be decoded. The shard quarantines the entity.
     #[error("corrupt rows: {0}")]
     Corrupt(String),
 }
@@ -54,25 +59,22 @@ pub fn entity(rows: &(impl Read + ?Sized), slot: Slot, id: &EntityId) -> Result<
     let mut known = false;
     scan(
         rows,
-        "workflow",
         &keys::entity_rows(slot, &id.namespace_id, &id.encoded_id),
         |key, value| {
             known = true;
-            loader.row(entity_row(key, value)?);
+            loader.row(checked("workflow", entity_row(key, value))?);
             Ok(())
         },
     )?;
+
     if known {
         scan(
             rows,
-            "outbox",
             &keys::outbox_of(slot, &id.namespace_id, &id.encoded_id),
             |key, value| {
                 if let Key::Outbox { sequence, .. } = key {
-                    loader.row(Row::Send {
-                        sequence,
-                        send: Some(Send::decode(value)?.into()),
-                    });
+                    let send = Some(outbox_message(sequence, value)?);
+                    loader.row(Row::Send { sequence, send });
                 }
                 Ok(())
             },
@@ -105,7 +107,8 @@ pub fn run(
     }
 }
 
-/// Reads a cold row of a loaded run. Returns `None` if it does not exist.
+/// Reads a *cold* row: the record of an old signal or update, which is not loaded with its run. Returns `None` if it
+/// does not exist.
 ///
 /// # Errors
 /// Fails if the store cannot be read or the row is corrupt.
@@ -199,6 +202,7 @@ pub fn indexed_workflow_id(
         Ok(listed) => return Ok(Some(listed.workflow_id)),
         Err(error) => drop(report_undecodable("visibility", &error)),
     }
+
     let mut found = None;
     rows.scan(
         &keys::index(slot, namespace_id, &Attribute::WorkflowId),
@@ -226,6 +230,10 @@ pub fn report_undecodable(table: &'static str, error: &DecodeError) -> String {
     // The full message names every enclosing field, which runs to kilobytes for a too deeply nested value.
     let text = error.to_string();
     let cause = text.rsplit(": ").next().unwrap_or_default();
+    report_cause(table, cause)
+}
+
+fn report_cause(table: &'static str, cause: &str) -> String {
     tracing::error!(table, cause, "a stored row cannot be decoded");
     metrics::counter!("storage_undecodable_rows", "table" => table).increment(1);
     format!("a {table} row cannot be decoded: {cause}")
@@ -252,26 +260,28 @@ pub(crate) fn run_in_any_namespace(
         end_event_id,
         bytes,
     };
+
     let mut loader = Loader::new(id.clone());
     loader.row(Row::History {
         run_id: run_id.to_string(),
         first_event_id: 1,
         events,
     });
-    scan(rows, "run", &keys::loaded_run_rows(slot, run_id), |key, value| {
+    scan(rows, &keys::loaded_run_rows(slot, run_id), |key, value| {
         if let Key::Run { row, .. } = key {
-            loader.row(run_row(run_id, row, value)?);
+            loader.row(checked("run", run_row(run_id, row, value))?);
         }
         Ok(())
     })?;
+
     let mut entity = assemble(loader)?;
     let Some(run) = entity.runs.remove(run_id).or(entity.staged) else {
         return Err(LoadError::Corrupt(format!(
-            "run {run_id} has a history and no head, or does not begin with its start"
+            "run {run_id} has a history but no head row, or its history does not begin with a start event"
         )));
     };
-    let run = std::sync::Arc::unwrap_or_clone(run);
-    // A slot holds many entities, and the run may belong to another one.
+    let run = Arc::unwrap_or_clone(run);
+    // A slot holds many entities, and the run may belong to a different entity.
     Ok((run.started.workflow_id == id.encoded_id).then_some((run, first)))
 }
 
@@ -299,7 +309,7 @@ pub(crate) fn entity_row(key: Key<'_>, value: Bytes) -> Result<Row, DecodeError>
                 workflow_id: workflow.into_owned(),
                 sequence,
             },
-            receipt: Some(record::Receipt::decode(value)?.into()),
+            receipt: Some(receipt(value)?.into()),
         },
         EntityRow::DueCallback { run, number } => {
             let callback = Some(record::Callback::decode(value)?.into());
@@ -313,6 +323,36 @@ pub(crate) fn entity_row(key: Key<'_>, value: Bytes) -> Result<Row, DecodeError>
         EntityRow::ScheduleHead => Row::ScheduleHead(Some(record::ScheduleHead::decode(value)?.into())),
         EntityRow::ScheduleResult => Row::ScheduleResult(Some(record::ScheduleResult::decode(value)?.into())),
     })
+}
+
+/// Decodes an outbox row, and checks that it has its required fields.
+pub(crate) fn outbox_message(sequence: u64, value: impl Source) -> Result<Arc<Send>, LoadError> {
+    let send = Arc::new(Send::decode(value).map_err(|error| corrupt("outbox", &error))?);
+    let row = Row::Send {
+        sequence,
+        send: Some(Arc::clone(&send)),
+    };
+    checked("outbox", Ok(row))?;
+    Ok(send)
+}
+
+/// Returns a row if it was decoded and has its required fields. Otherwise reports it as corrupt.
+fn checked(table: &'static str, decoded: Result<Row, DecodeError>) -> Result<Row, LoadError> {
+    let row = decoded.map_err(|error| corrupt(table, &error))?;
+    match row.check_required_fields() {
+        Ok(()) => Ok(row),
+        Err(MissingField(field)) => {
+            let cause = format!("the required field {field} is missing");
+            Err(LoadError::Corrupt(report_cause(table, &cause)))
+        }
+    }
+}
+
+/// Decodes a receipt, and checks that the reply inside it can be decoded too.
+fn receipt(value: Bytes) -> Result<record::Receipt, DecodeError> {
+    let receipt = record::Receipt::decode(value)?;
+    Reply::decode(receipt.reply.clone())?;
+    Ok(receipt)
 }
 
 fn run_row(run_id: &str, row: RunRow<'_>, value: Bytes) -> Result<Row, DecodeError> {
@@ -391,14 +431,13 @@ fn run_row(run_id: &str, row: RunRow<'_>, value: Bytes) -> Result<Row, DecodeErr
 
 fn scan(
     rows: &(impl Read + ?Sized),
-    table: &'static str,
     range: &KeyRange,
-    mut visit: impl FnMut(Key<'_>, Bytes) -> Result<(), DecodeError>,
+    mut visit: impl FnMut(Key<'_>, Bytes) -> Result<(), LoadError>,
 ) -> Result<(), LoadError> {
     let mut failed = None;
     rows.scan(range, Direction::Forward, &mut |key, value| {
         let outcome = match Key::parse(key) {
-            Ok((_, parsed)) => visit(parsed, Bytes::copy_from_slice(value)).map_err(|error| corrupt(table, &error)),
+            Ok((_, parsed)) => visit(parsed, Bytes::copy_from_slice(value)),
             Err(error) => Err(LoadError::Corrupt(error.to_string())),
         };
         match outcome {

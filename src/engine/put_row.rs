@@ -1,4 +1,5 @@
-//! Writes messages as rows of a batch. `storage` cannot do that, because it does not depend on the messages.
+//! Adds protobuf messages to a write batch as rows. This helper is here because the `storage` crate does not depend on
+//! the message types.
 
 use bristlecone_proto::Message;
 use bristlecone_storage::state::BatchBuilder;

@@ -9,7 +9,7 @@
 //! such as a workflow task completion. For that work, the number of items in the input is limited, and the
 //! time taken is linear in the input. `docs/reference/limits.md` lists the limits for users.
 
-/// Maximum number of timers and activity timeouts that one wake handles.
+/// Maximum number of timers and activity timeouts that a single wake handles.
 pub const DUE_PER_STEP_MAX: usize = 1_000;
 /// Maximum number of commands in one workflow task completion. Equal to the default history event limit.
 pub const COMMANDS_MAX: usize = 51_200;

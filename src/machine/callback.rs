@@ -1,19 +1,23 @@
 //! Completion callbacks of workflows, updates, standalone activities and standalone Nexus operations.
 //!
+//! A callback is a request that the server sends to report an outcome. This module tracks each callback's state, and a
+//! background job on the shard's leader makes the calls.
+//!
 //! # Contract
 //! | State | Stored in | Trigger | Next state |
 //! |---|---|---|---|
-//! | standby, for a close | the run's first event, or its head | the run closes for good | due |
+//! | standby, for a close | the run's first event, or its head | the run closes with no successor | due |
 //! | standby, for an update | a row of the run | the update has an outcome, or the run closes | due |
 //! | due | a row of the entity | an attempt fails and can be retried | due, after a backoff |
 //! | due | a row of the entity | any other outcome of an attempt | finished |
 //! | finished | a row of the run, if that still exists | | |
 //!
-//! A due callback is an outbound call ([`crate::entity::calls`]), and its result is in a separate row that is never
-//! loaded. Neither belongs to the run, so retention does not remove them.
+//! A due callback is an outbound call ([`crate::entity::calls`]). The result that it delivers is in a separate row,
+//! which the state machine never loads. Both rows belong to the entity instead of the run, so they outlive the run's
+//! retention.
 //!
-//! A run does not close for good if it is retried, continues as new or is reset. Its callbacks then stay on standby,
-//! and the next run has copies of them. Those that a reset does not copy become due.
+//! A run has a successor if it is retried, continues as new or is reset. Its callbacks then stay on standby, and the
+//! successor gets copies of them. Callbacks that a reset does not copy become due.
 //!
 //! A callback's *number* identifies it within its run.
 
@@ -52,7 +56,8 @@ const FIRST_UPDATE_NUMBER: i64 = 1 << 32;
 
 /// Returns the request id that a callback's receiver can use to recognize repeated deliveries.
 pub fn request_id(run_id: &str, number: i64) -> String {
-    let [high, low] = [ids::hash(run_id.bytes()), ids::hash(run_id.bytes().rev())].map(u128::from);
+    let high = u128::from(ids::hash(run_id.bytes()));
+    let low = u128::from(ids::hash(run_id.bytes().rev()));
     ids::uuid(high << 64 | low, number.unsigned_abs())
 }
 
@@ -114,7 +119,11 @@ pub(crate) fn import_finished(run: &mut Run, known: &[record::Callback]) {
     }
     let is_finished = |row: &&record::Callback| matches!(row.state(), CallbackState::Succeeded | CallbackState::Failed);
     for (number, row) in registered(run).collect::<Vec<_>>() {
-        if let Some(found) = known.iter().filter(is_finished).find(|it| target(it) == target(&row)) {
+        if let Some(found) = known
+            .iter()
+            .filter(is_finished)
+            .find(|finished| target(finished) == target(&row))
+        {
             let call = found.call.clone().map(|call| CallState { due: None, ..call });
             run.callbacks.put(
                 number,

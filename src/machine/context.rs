@@ -1,4 +1,6 @@
 //! The external inputs to a step: time, randomness, limits and namespace settings.
+//!
+//! The state machine cannot read any of these itself, so the shard passes a [`StepContext`] to every step.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

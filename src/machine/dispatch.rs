@@ -79,8 +79,12 @@ fn decide_workflow(draft: Draft<'_>, input: &Kind) -> Step {
         Kind::ScheduledStart(input) => schedule::start(draft, input),
         Kind::ScheduledWatch(input) => schedule::watch(draft, input),
 
-        Kind::Quarantine(_) => draft.reject(reply::invalid_argument("only the shard quarantines a workflow")),
-        Kind::Fence(_) => draft.reject(reply::invalid_argument("only the shard handles a fence")),
+        Kind::Quarantine(_) => draft.reject(reply::invalid_argument(
+            "the state machine cannot apply a Quarantine input; the shard must handle it",
+        )),
+        Kind::Fence(_) => draft.reject(reply::invalid_argument(
+            "the state machine cannot apply a Fence input; the shard must handle it",
+        )),
 
         // The frontend sends these only to schedule ids, so the handlers do not check the kind again.
         Kind::CreateSchedule(_)

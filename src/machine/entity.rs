@@ -17,6 +17,7 @@ pub(crate) mod isolation;
 pub mod load;
 pub(crate) mod outbox;
 pub(crate) mod permits;
+mod required;
 pub mod row;
 pub mod rows;
 pub(crate) mod soft_started;

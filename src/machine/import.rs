@@ -1,7 +1,9 @@
 //! Imports runs and schedules from another cluster, a backup, an archive or a file.
 //!
 //! # Contract
-//! An import is a *copy* or a *restore*. The shard decides which of them a namespace accepts.
+//! An import is either a *copy*, which a migration keeps up to date while Temporal still runs the original, or a
+//! *restore*. The shard decides which kind a namespace accepts. An *unsettled* copy is incomplete or is waiting for a
+//! message at its source, and must be copied again before this cluster may run it.
 //!
 //! | | Copy | Restore |
 //! |---|---|---|
@@ -11,12 +13,12 @@
 //! | References to other namespaces of this cluster | are kept | are checked (`entity/isolation.rs`) |
 //! | Task tokens of the other cluster | are accepted for the attempts that had started | are not accepted |
 //!
-//! A run arrives as its history, followed by the state that a history lacks. If that takes several inputs, a new run is
-//! staged (`entity/staging.rs`), and an existing copy is unsettled until the last one. Nothing in an input is trusted:
-//! an invalid one is rejected, and has no effect. Every input is idempotent.
+//! A run arrives as its history, followed by the state that a history does not record. If that takes several inputs, a
+//! new run is staged (`entity/staging.rs`), and an existing copy is unsettled until the last input. Nothing in an input
+//! is trusted: an invalid input is rejected, and has no effect. Every input is idempotent.
 //!
-//! A copy gains no event that its source lacks, and sends nothing. Neither does a closed run. No import replaces an
-//! open run as the current one.
+//! Importing a copy or a closed run sends no messages, and adds no events beyond those of the source. An import never
+//! replaces an open run as the current run.
 
 pub(crate) mod dirty_marker;
 mod events;
@@ -60,7 +62,7 @@ pub(crate) fn import(draft: Draft<'_>, input: &Import) -> Step {
         (Some(Kind::Discard(run_id)), _) => {
             if draft
                 .staging()
-                .is_some_and(|it| it.run_id == *run_id && it.source == source(input))
+                .is_some_and(|staging| staging.run_id == *run_id && staging.source == source(input))
             {
                 draft.discard_staging();
             }
@@ -68,7 +70,10 @@ pub(crate) fn import(draft: Draft<'_>, input: &Import) -> Step {
         }
         (Some(Kind::Remove(run_id)), _) if input.is_copy => remove(draft, run_id),
         (Some(_), _) => {
-            let message = format!("this cannot be imported under the id {:?}", draft.id().encoded_id);
+            let message = format!(
+                "this kind of import is not valid for the id {:?}",
+                draft.id().encoded_id
+            );
             draft.reject(reply::invalid_argument(message))
         }
         (None, _) => draft.reject(reply::not_understood("import")),
@@ -86,7 +91,9 @@ fn import_run(mut draft: Draft<'_>, input: &Import, part: &ImportRun) -> Step {
     if !ids::is_uuid(run_id) {
         return draft.reject(reply::invalid_argument("the run id is not a UUID"));
     }
-    if let Some(existing) = draft.get(run_id).filter(|_| !input.is_copy) {
+    if !input.is_copy
+        && let Some(existing) = draft.get(run_id)
+    {
         if existing.head.import_id == input.id {
             return inspect(draft, run_id);
         }
@@ -95,18 +102,17 @@ fn import_run(mut draft: Draft<'_>, input: &Import, part: &ImportRun) -> Step {
             format!("run {run_id} already exists"),
         ));
     }
+
     let now = draft.ctx().now.0;
-    let conflicts = |it: &&record::Staging| {
-        if it.run_id == *run_id {
-            it.source != source(input)
+    let conflicts = |staging: &&record::Staging| {
+        if staging.run_id == *run_id {
+            staging.source != source(input)
         } else {
             part.state.is_none()
         }
     };
-    if let Some(other) = draft
-        .staging()
-        .filter(conflicts)
-        .filter(|_| draft.get(run_id).is_none())
+    if draft.get(run_id).is_none()
+        && let Some(other) = draft.staging().filter(conflicts)
     {
         let busy = reply::busy_workflow("another import or reset of this workflow is in progress");
         if !staging::is_stalled(other, now) {
@@ -116,6 +122,7 @@ fn import_run(mut draft: Draft<'_>, input: &Import, part: &ImportRun) -> Step {
         draft.discard_staging();
         return draft.finish(reply::rejected(busy));
     }
+
     match write_run(&mut draft, input, part) {
         Ok(()) if draft.run(run_id).head.is_staged => {
             let reply = progress(&draft, run_id);
@@ -133,7 +140,9 @@ fn write_run(draft: &mut Draft<'_>, input: &Import, part: &ImportRun) -> Result<
     if let (Some(known), Some(state)) = (known, &part.state)
         && (state.next_event_id < known.head.next_event_id || (1..known.head.transitions).contains(&state.transitions))
     {
-        return Err(outdated("the copy of this run is newer than the import"));
+        return Err(outdated(
+            "the import is outdated: this cluster already has a newer copy of the run",
+        ));
     }
     let next_event_id = known.map_or(1, |run| run.head.next_event_id);
     let mut batches = events::new_batches(&part.batches, next_event_id, input.is_copy)?;
@@ -216,7 +225,7 @@ fn publish(
     let now = draft.ctx().now.0;
     let run = draft.run_mut(run_id);
     let is_open = run.is_running();
-    if is_open && lacks_first_task(run) {
+    if is_open && awaits_first_task(run) {
         // Its parent may have closed, and never record the start. A deadline adds no event while the namespace is held.
         run.head.first_task_backoff_until = Some(timestamp(run.start_time.max(1)));
     }
@@ -232,18 +241,22 @@ fn publish(
 }
 
 /// Returns whether the run is a child that waits until its parent has recorded its start.
-fn lacks_first_task(run: &Run) -> bool {
+fn awaits_first_task(run: &Run) -> bool {
     let has_had_task = run.head.workflow_task.is_some() || run.head.previous_started_event_id != 0;
     !has_had_task && !run.is_backing_off() && !run.is_paused()
 }
 
 fn becomes_current(draft: &Draft<'_>, run: &Run, state: &RunState, is_copy: bool) -> Result<bool, Rejection> {
     let is_latest = run.is_running() || state.is_current;
+    // A restored run may be later than all that exist here, even if it was not the latest at its source.
+    if is_copy && !is_latest {
+        return Ok(false);
+    }
+
     let other = draft
         .record()
-        .filter(|it| !it.current_run_id.is_empty() && it.current_run_id != run.id);
-    // A restored run may be later than all that exist here, even if it was not the latest at its source.
-    let Some(other) = other.filter(|_| is_latest || !is_copy) else {
+        .filter(|record| !record.current_run_id.is_empty() && record.current_run_id != run.id);
+    let Some(other) = other else {
         return Ok(is_latest);
     };
     let other_id = &other.current_run_id;
@@ -305,7 +318,7 @@ fn exceeded_limit(run: &Run, limits: &Limits) -> Option<Rejection> {
         .into_iter()
         .find(|(_, size, max)| run.is_running() && size > max)?;
     Some(reply::failed_precondition(format!(
-        "the open run has {size} where {setting} allows {max}; raise that setting"
+        "the open run is too large to import: its size is {size}, but {setting} allows {max}; raise that setting"
     )))
 }
 

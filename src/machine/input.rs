@@ -1,9 +1,10 @@
 //! The properties of each kind of input, in one table.
 //!
 //! # Contract
-//! Routing, admission and loading treat an input only by its [`Properties`] and its target run. Both tables are
-//! exhaustive, so a new kind of input does not compile until it has all of them.
+//! Routing, admission and loading look only at an input's [`Properties`] and its target run. The matches that define
+//! both are exhaustive, so a new kind of input does not compile until it is added to each.
 
+use bristlecone_proto::Priority;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::entity::{ActivityRef, Input, UpdateWithStart, WorkflowTaskToken, import};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -14,7 +15,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::UpdateWorkflowExecuti
 pub struct Properties {
     /// Where it waits in a shard's mailbox.
     pub lane: Lane,
-    /// When it is rejected for lack of memory.
+    /// Decides how early the input is rejected when memory runs low.
     pub priority: Priority,
     /// The party to which its change is acknowledged.
     pub writer: Writer,
@@ -35,21 +36,6 @@ pub enum Lane {
     Starts,
     /// Reads, queries and the reindexing of visibility rows.
     Reads,
-}
-
-/// A call's claim to memory, in the order of rejection. Calls that finish work come last, because they free memory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Priority {
-    /// Keeps its memory until a worker acts: updates, queries, long polls of clients.
-    Waiter,
-    /// Begins new work.
-    Start,
-    /// A worker asks for a task.
-    Poll,
-    /// Any other call.
-    Normal,
-    /// Reports on a task, ends a run, or delivers an outbox message.
-    Completion,
 }
 
 /// The party to which an input acknowledges a change. This decides which holds reject the input.
@@ -115,18 +101,6 @@ impl Properties {
     /// Returns whether a limit may reject the input.
     pub fn can_be_rejected(self) -> bool {
         !matches!(self.class, Class::EndsQuarantine | Class::CannotFail)
-    }
-}
-
-impl Priority {
-    /// Returns the priority of a history read that waits for events after `wait_after_event_id`. An id of 0 means that
-    /// the read does not wait.
-    pub fn of_reader(wait_after_event_id: i64) -> Self {
-        if wait_after_event_id > 0 {
-            Self::Waiter
-        } else {
-            Self::Normal
-        }
     }
 }
 

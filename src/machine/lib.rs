@@ -1,5 +1,8 @@
 //! The deterministic state machine for workflows, standalone activities and schedules.
 //!
+//! The actor on a shard's leader calls [`step`] for each input, and replicates the rows that the step returns.
+//! `dispatch.rs` shows which module handles each input.
+//!
 //! # Contract
 //! ```text
 //! step(&Entity, &Input, &StepContext) -> Step   applies an input; never fails, blocks or reads a clock
@@ -62,7 +65,6 @@ pub use entity::visibility::of as run_visibility;
 pub use entity::waits::{Waits, waits};
 pub use entity::{Entity, Run, SoftStart};
 pub use schedule::visibility_record as schedule_visibility;
-pub use workflow::command::camel;
 pub use workflow::rebuild::rebuild;
 pub use workflow::reset::{abridge, not_at_boundary};
 pub use workflow::update::{UpdateEvent, UpdateStateChange};
@@ -82,7 +84,7 @@ pub struct Step {
     pub rows: Vec<Row>,
     /// The reply to send once the rows are applied.
     pub reply: Reply,
-    /// Tasks without a backlog row to offer to workers, or to withdraw (`None`). Process these before `rows`.
+    /// Tasks without a backlog row to offer to workers, or to cancel (`None`). Process these before `rows`.
     pub offers: Vec<(row::TaskKey, Option<record::Task>)>,
     /// State changes of updates, for the callers that wait on them. The last entry for an update takes precedence.
     pub update_changes: Vec<UpdateStateChange>,
@@ -115,6 +117,7 @@ pub fn step(entity: &Entity, input: &Input, ctx: &StepContext<'_>) -> Step {
     if !quarantined.is_empty() && Properties::of(input).class != Class::EndsQuarantine {
         return Step::unchanged(reply::rejected(reply::quarantined(quarantined)));
     }
+
     let Some(origin) = input.internal_origin() else {
         let principal = input.origin.as_ref().and_then(|origin| origin.principal.as_deref());
         return decide(Draft::new(entity, ctx).on_behalf_of(principal), kind);
@@ -122,15 +125,17 @@ pub fn step(entity: &Entity, input: &Input, ctx: &StepContext<'_>) -> Step {
     if origin.batch_job != 0 {
         return batch::once(Draft::new(entity, ctx), origin, kind);
     }
+
+    // The input is an outbox message, which must take effect only once.
     if let Some(answer) = outbox::stored_reply(entity, origin) {
         return Step::unchanged(answer);
     }
     let draft = Draft::new(entity, ctx);
-    let step = match origin
-        .sender
-        .as_ref()
-        .map_or(Ok(()), |sender| isolation::check_delivery(&draft, sender, kind))
-    {
+    let permission = match &origin.sender {
+        Some(sender) => isolation::check_delivery(&draft, sender, kind),
+        None => Ok(()),
+    };
+    let step = match permission {
         Ok(()) => decide(draft, kind),
         Err(rejection) => draft.reject(rejection),
     };

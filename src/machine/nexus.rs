@@ -7,7 +7,7 @@
 //! | Input | Event |
 //! |---|---|
 //! | the start call returns an operation token | `NexusOperationStarted` |
-//! | the start call returns an outcome, or fails for good | a closing event |
+//! | the start call returns an outcome, or fails permanently | a closing event |
 //! | the handler sends a completion | `NexusOperationStarted` if it is missing, then a closing event |
 //! | a timeout expires | `NexusOperationTimedOut` |
 //! | the cancel call ends | `NexusOperationCancelRequestCompleted` or `NexusOperationCancelRequestFailed` |
@@ -16,8 +16,8 @@
 //! A closing event removes the row, and each of these inputs needs the row. An operation therefore gets exactly one
 //! closing event, however calls and completions are repeated or reordered.
 //!
-//! Events change the state of the calls, so that state is in the run's virtual time, and is converted for the call's
-//! row. A run with a pending operation does not skip time.
+//! The times in a call's state come from events, so they are in the run's virtual time (`workflow/time_skipping.rs`).
+//! They are converted to real time for the call's row. A run with a pending operation does not skip time.
 //!
 //! When a run closes, its pending operations stop making calls. As in Temporal, they are not canceled.
 

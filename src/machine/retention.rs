@@ -1,4 +1,5 @@
-//! Retention by outcome, which a namespace sets in its `data` so that any Temporal tool can change it.
+//! Retention periods that depend on a run's outcome. They are stored in the namespace's `data` map, so that any
+//! Temporal tool can change them.
 //!
 //! # Contract
 //! The key [`KEY_PREFIX`] followed by the name of an outcome has a duration such as `90d` as its value. It replaces the

@@ -18,7 +18,8 @@
 //!
 //! A schedule is *idle* if it is not paused, and has no next time, no pending action and no open workflow. It is
 //! removed after [`ScheduleLimits::idle_ms`], but never before the time in its visibility record. An update or a patch
-//! restarts the period, and so does a hold or a deletion of the namespace during which it ended.
+//! restarts the idle period. The period also restarts if it ended while the namespace was held or deleted, because
+//! nobody could have used the schedule then.
 
 mod action;
 mod advance;
@@ -85,6 +86,8 @@ pub const NOTE_BYTES_MAX: usize = 1_000;
 
 /// A sample of the suffix appended to scheduled workflow ids, used to validate their length.
 const TIME_SUFFIX: &str = "-2009-11-10T23:00:00Z";
+/// How a schedule's notes begin after its pause-on-failure policy has paused it. The wording is Temporal's.
+const PAUSED_BY_FAILURE: &str = "paused due to workflow";
 const FIRST_CONFLICT_TOKEN: i64 = 1;
 /// Maximum number of buffered actions, and of pending backfills.
 pub const BUFFER_MAX: usize = 1_000;
@@ -188,7 +191,7 @@ pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateScheduleRequest) -> S
         || schedule.definition.action.as_ref() != Some(&action)
         || schedule.definition.policies != Some(policies);
     advance::catch_up(&mut draft);
-    waiting::withdraw(&mut draft, |_, start| affects_starts && start.buffered.is_some());
+    waiting::abort(&mut draft, |_, start| affects_starts && start.buffered.is_some());
     let now = timestamp(draft.now());
     if let Some(schedule) = draft.schedule_mut() {
         let definition = Arc::make_mut(&mut schedule.definition);
@@ -202,7 +205,7 @@ pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateScheduleRequest) -> S
             definition.memo = new_run::memo(request.memo.clone());
         }
         schedule.spec = Spec::of(&schedule.definition).map(Arc::new);
-        schedule.head.state = Some(state);
+        set_state(&mut schedule.head, state);
         schedule.head.update_time = Some(now);
         schedule.head.idle_since = None;
         schedule.head.conflict_token += 1;
@@ -294,12 +297,28 @@ fn apply_patch(draft: &mut Draft<'_>, patch: &SchedulePatch) {
     }
     for (note, paused) in [(&patch.pause, true), (&patch.unpause, false)] {
         if !note.is_empty() {
-            let state = head.state.get_or_insert_default();
+            let mut state = head.state.clone().unwrap_or_default();
             state.paused = paused;
             state.notes.clone_from(note);
+            set_state(head, state);
             head.conflict_token += 1;
         }
     }
+}
+
+/// Replaces the schedule's state at a client's request.
+///
+/// A client that updates a schedule usually sends back the state that it has read. So a pause that a failure caused
+/// becomes the operator's own pause only if the client replaces its notes.
+fn set_state(head: &mut record::ScheduleHead, state: ScheduleState) {
+    let keeps_notes = head
+        .state
+        .as_ref()
+        .is_some_and(|old| state.notes.starts_with(&old.notes));
+    if !state.paused || !keeps_notes {
+        head.is_paused_by_failure = false;
+    }
+    head.state = Some(state);
 }
 
 /// Handles `ListScheduleMatchingTimes`. Rejects a range that exhausts the search budget.
@@ -335,12 +354,12 @@ pub(crate) fn matching_times(draft: Draft<'_>, request: &ListScheduleMatchingTim
     draft.unchanged(reply::of(Kind::ScheduleMatchingTimes(response)))
 }
 
-/// Deletes the schedule, and withdraws its waiting starts. Workflows that it started keep running.
+/// Deletes the schedule, and aborts its waiting starts. Workflows that it started keep running.
 pub(crate) fn delete(mut draft: Draft<'_>) -> Step {
     if draft.entity().schedule.is_none() {
         return draft.reject(not_found());
     }
-    waiting::withdraw(&mut draft, |_, _| true);
+    waiting::abort(&mut draft, |_, _| true);
     draft.set_schedule(None);
     draft.record_mut().quarantined.clear();
     draft.finish(reply::done())
@@ -519,8 +538,8 @@ fn policies(requested: Option<SchedulePolicies>, limits: &Limits) -> SchedulePol
     if policies.overlap_policy() == ScheduleOverlapPolicy::Unspecified {
         policies.set_overlap_policy(ScheduleOverlapPolicy::Skip);
     }
-    let [default, min] = [limits.schedules.catchup_ms_default, limits.schedules.catchup_ms_min]
-        .map(|ms| ms.saturating_mul(NANOS_PER_MS));
+    let default = limits.schedules.catchup_ms_default.saturating_mul(NANOS_PER_MS);
+    let min = limits.schedules.catchup_ms_min.saturating_mul(NANOS_PER_MS);
     let window = Some(duration_nanos(policies.catchup_window.as_ref())).filter(|window| *window > 0);
     policies.catchup_window = Some(duration(window.unwrap_or(default).max(min)));
     policies

@@ -1,9 +1,10 @@
-//! Workflow limits: a run that one applies to waits in the *start queue*, and then holds a permit until it closes.
+//! Enforces workflow limits, which cap how many workflows run concurrently. A run that is subject to a limit waits in
+//! its namespace's *start queue*, and then holds a *permit* until it closes.
 //!
 //! # Contract
-//! A waiting run has an ordinary history. Only the row of its workflow task is in the namespace's start queue
-//! instead of its task queue, and its activities have no rows. So it joins that queue when it first needs a worker,
-//! and leaves it while it is paused. The queue's broker decides which run is dequeued.
+//! A waiting run has an ordinary history. The differences are that its workflow task is queued in the start queue
+//! instead of its task queue, and that its activities are not queued at all. So the run joins the start queue when it
+//! first needs a worker, and leaves the queue while it is paused. The queue's broker decides which run is dequeued.
 //!
 //! | New run | State |
 //! |---|---|
@@ -12,7 +13,8 @@
 //! | imported, and has begun | gets a permit, even above the limit |
 //! | any other, including a retry and a cron run | waits |
 //!
-//! The shard's copy of the metadata may be stale. A run that escapes a new limit is found by `CountWorkflow`.
+//! The shard's copy of the metadata may be stale, so a run can start without seeing a new limit. A later
+//! `CountWorkflow` input applies the limit to such a run.
 
 use alloc::boxed::Box;
 use alloc::format;
@@ -113,16 +115,18 @@ pub(crate) fn applies(draft: &Draft<'_>, workflow_type: Option<&WorkflowType>, p
 
 /// Applies the limits to a run that the step creates. `previous` is the entity's current run before the step.
 pub(crate) fn enroll(draft: &Draft<'_>, run: &mut Run, previous: Option<&Run>) {
-    let previous = previous.filter(|it| it.started.first_execution_run_id == run.started.first_execution_run_id);
+    let previous =
+        previous.filter(|previous| previous.started.first_execution_run_id == run.started.first_execution_run_id);
     run.head.depth = previous.map_or(0, |previous| previous.head.depth);
     run.head.is_parent = previous
-        .and_then(|it| draft.get(&it.id))
-        .is_some_and(|it| it.head.is_parent);
+        .and_then(|previous| draft.get(&previous.id))
+        .is_some_and(|previous| previous.head.is_parent);
     let Some(state) = state_of(draft, run) else { return };
     let continues = run.head.reset_start_time.is_some() || is_continued_as_new(run);
-    let has_permit = previous.filter(|_| continues).and_then(permit).is_some_and(|held| {
-        held.fairness_key == state.fairness_key && [ALL_TYPES, &held.workflow_type].contains(&&*state.workflow_type)
-    });
+    let has_permit = continues
+        && previous.and_then(permit).is_some_and(|held| {
+            held.fairness_key == state.fairness_key && [ALL_TYPES, &held.workflow_type].contains(&&*state.workflow_type)
+        });
     run.head.start_queue = Some(Box::new(StartQueueState {
         is_waiting: !has_permit,
         has_permit,
@@ -132,13 +136,15 @@ pub(crate) fn enroll(draft: &Draft<'_>, run: &mut Run, previous: Option<&Run>) {
 
 /// Applies the limits to an imported run, whatever an earlier copy of it had.
 pub(crate) fn enroll_imported(draft: &mut Draft<'_>, run_id: &str) {
-    let state = state_of(draft, draft.run(run_id)).filter(|_| draft.run(run_id).is_running());
+    let run = draft.run(run_id);
+    let state = if run.is_running() { state_of(draft, run) } else { None };
+
     let run = draft.run_mut(run_id);
     if state.is_some() || run.head.start_queue.is_some() {
-        let state = state.map(|it| StartQueueState {
+        let state = state.map(|state| StartQueueState {
             is_waiting: !has_begun(run),
             has_permit: has_begun(run),
-            ..it
+            ..state
         });
         run.head.start_queue = Some(Box::new(state.unwrap_or_default()));
         update_attribute(run);
@@ -161,7 +167,7 @@ pub(crate) fn dequeue(mut draft: Draft<'_>, input: &DequeueWorkflow) -> Step {
     draft.begin_transition(run_id);
     let run = draft.run_mut(run_id);
     // The broker did not check a limit that the run's type has got meanwhile.
-    if let Some(state) = state.as_ref().filter(|state| lacks_type(run, state)) {
+    if let Some(state) = state.as_ref().filter(|state| is_missing_type(run, state)) {
         wait(run, state.clone());
         return draft.finish(reply::rejected(reply::workflow_task_not_found()));
     }
@@ -190,7 +196,7 @@ pub(crate) fn count(mut draft: Draft<'_>, input: &CountWorkflow) -> Step {
         return draft.unchanged(answer(false));
     };
     let held = permit(run);
-    if (held.is_some() || run.waits_for_limit()) && !lacks_type(run, &state) {
+    if (held.is_some() || run.waits_for_limit()) && !is_missing_type(run, &state) {
         return draft.unchanged(answer(held.is_some()));
     }
     draft.begin_transition(run_id);
@@ -214,7 +220,10 @@ pub(crate) fn count(mut draft: Draft<'_>, input: &CountWorkflow) -> Step {
 pub(crate) fn follow_priority(draft: &mut Draft<'_>, run_id: &str) {
     let run = draft.run(run_id);
     let is_unlimited = permit(run).is_none() && !run.waits_for_limit();
-    if let Some(state) = state_of(draft, run).filter(|_| is_unlimited && !has_begun(run)) {
+    if is_unlimited
+        && !has_begun(run)
+        && let Some(state) = state_of(draft, run)
+    {
         wait(draft.run_mut(run_id), state);
     }
 }
@@ -269,7 +278,7 @@ fn is_continued_as_new(run: &Run) -> bool {
 }
 
 /// Returns whether the run's type has a limit that the run is not recorded under.
-fn lacks_type(run: &Run, state: &StartQueueState) -> bool {
+fn is_missing_type(run: &Run, state: &StartQueueState) -> bool {
     state.workflow_type != ALL_TYPES
         && run
             .head
@@ -289,8 +298,10 @@ fn depth(run: &Run) -> u32 {
 }
 
 fn state_of(draft: &Draft<'_>, run: &Run) -> Option<StartQueueState> {
-    let state = state_for(draft, run.started.workflow_type.as_ref(), run.head.priority.as_ref());
-    state.filter(|_| normal_queue(run) != INTERNAL_TASK_QUEUE)
+    if normal_queue(run) == INTERNAL_TASK_QUEUE {
+        return None;
+    }
+    state_for(draft, run.started.workflow_type.as_ref(), run.head.priority.as_ref())
 }
 
 /// Returns the type and the key under which a run is counted, or `None` if no limit applies to it.
@@ -305,7 +316,7 @@ fn state_for(
         .workflow_limits(&draft.id().namespace_id)?
         .workflow_types;
     let name = workflow_type
-        .map(|it| it.name.as_str())
+        .map(|workflow_type| workflow_type.name.as_str())
         .filter(|name| limits.contains_key(*name))
         .unwrap_or(ALL_TYPES);
     let key = priority.map_or("", |priority| &priority.fairness_key);

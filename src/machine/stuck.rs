@@ -1,13 +1,16 @@
 //! Decides why a run or a schedule is stuck. The reasons are the values of the search attribute [`ATTRIBUTE`].
 //!
+//! The draft updates the reasons at the end of each step, so that operators can find stuck runs with a list query.
+//!
 //! # Contract
 //! A reason is a cause, followed for most causes by a colon and a subject, as in `ActivityFailing:Charge`. A run stores
-//! its reasons in its head, so that its visibility record can be derived without a look at its pending operations. A
+//! its reasons in its head, so that its visibility record can be derived without examining its pending operations. A
 //! step examines only the operations that it changed, and writes nothing for a run that is not stuck. A closed run can
 //! be stuck too, on a callback or a message.
 //!
-//! A run that waits for a worker has no reason here, because no step of the run notices that. Queries find it by its
-//! task rows. The same goes for a quarantine and an open circuit breaker, which the shards list.
+//! Waiting for a worker is not among these reasons, because no step runs while a task waits. Queries find such runs by
+//! their task rows instead. Quarantines and open circuit breakers are not recorded here either: the shards list them
+//! separately.
 
 pub(crate) mod failed_runs;
 pub(crate) mod local_activity;
@@ -38,10 +41,11 @@ use crate::{Step, payload};
 
 /// The `KeywordList` search attribute that holds the reasons. It exists only in visibility records.
 pub const ATTRIBUTE: &str = "BristleconeStuck";
-/// How a schedule's notes begin after its pause-on-failure policy has paused it.
-pub(crate) const PAUSED_BY_FAILURE: &str = "paused due to workflow";
 
-const CALLBACK_FAILING: &str = "CallbackFailing:";
+const CALLBACK_FAILING: &str = "CallbackFailing";
+const TASK_FAILING: &str = "WorkflowTaskFailing";
+const TASK_NONDETERMINISTIC: &str = "WorkflowTaskNondeterministic";
+const TASK_TIMING_OUT: &str = "WorkflowTaskTimingOut";
 /// The number of consecutive failures from which something is stuck.
 const FAILURES_MIN: i32 = 3;
 /// The number of buffered actions from which a schedule is stuck.
@@ -77,7 +81,7 @@ pub(crate) fn update(run: &mut Run, before: Option<&Run>, callbacks: BTreeSet<St
     let may_differ = before.is_none_or(|old| old.head.status != run.head.status || !of_state(old).eq(of_state(run)))
         || !callbacks
             .iter()
-            .eq(stored.iter().filter(|reason| reason.starts_with(CALLBACK_FAILING)))
+            .eq(stored.iter().filter(|reason| cause_of(reason) == CALLBACK_FAILING))
         || of_task.as_ref() != stored.first().filter(|first| is_of_workflow_task(first))
         || run
             .activities
@@ -94,9 +98,12 @@ pub(crate) fn update(run: &mut Run, before: Option<&Run>, callbacks: BTreeSet<St
 
 /// Brings what [`of_schedule`] reads up to date at the end of a step.
 pub(crate) fn update_schedule(schedule: &mut Schedule) {
-    let now = (is_backed_up(&schedule.head), schedule.spec.is_err());
-    if now != (schedule.head.is_backed_up, schedule.head.has_invalid_spec) {
-        (schedule.head.is_backed_up, schedule.head.has_invalid_spec) = now;
+    let is_backed_up = is_backed_up(&schedule.head);
+    let has_invalid_spec = schedule.spec.is_err();
+    // The head is copy-on-write, so assign only if something has changed.
+    if schedule.head.is_backed_up != is_backed_up || schedule.head.has_invalid_spec != has_invalid_spec {
+        schedule.head.is_backed_up = is_backed_up;
+        schedule.head.has_invalid_spec = has_invalid_spec;
     }
 }
 
@@ -149,7 +156,7 @@ pub(crate) fn of_callbacks(due: &Rows<(String, i64), Callback>, run_id: &str) ->
         .iter()
         .filter(|((owner, _), row)| owner == run_id && row.call.as_ref().is_some_and(is_failing));
     failing
-        .map(|(_, row)| format!("{CALLBACK_FAILING}{}", row.destination))
+        .map(|(_, row)| format!("{CALLBACK_FAILING}:{}", row.destination))
         .collect()
 }
 
@@ -158,15 +165,16 @@ pub(crate) fn is_failing(call: &CallState) -> bool {
     call.due.is_some() && call.attempt >= FAILURES_MIN
 }
 
-/// Returns the reasons why a schedule is stuck. One that an operator has paused has none.
+/// Returns the reasons why a schedule is stuck. A schedule that an operator has paused has none.
 pub(crate) fn of_schedule(head: &ScheduleHead) -> Vec<String> {
-    if let Some(state) = head.state.as_ref().filter(|state| state.paused) {
-        let by_failure = head.failed_runs > 0 && state.notes.starts_with(PAUSED_BY_FAILURE);
-        return by_failure
-            .then(|| "SchedulePausedByFailure".into())
-            .into_iter()
-            .collect();
+    if head.state.as_ref().is_some_and(|state| state.paused) {
+        // A run that has completed since the pause, such as a triggered run, resets `failed_runs`.
+        if head.is_paused_by_failure && head.failed_runs > 0 {
+            return alloc::vec!["SchedulePausedByFailure".into()];
+        }
+        return Vec::new();
     }
+
     let blocked_by = Some(&head.blocked_by).filter(|message| !message.is_empty());
     let rejection = blocked_by.or((head.rejected_starts >= FAILURES_MIN).then_some(&head.last_rejection));
     let reasons = [
@@ -241,25 +249,31 @@ fn of_workflow_task(run: &Run) -> Option<String> {
     }
     let cause = match run.head.last_problem.as_str() {
         last if HARMLESS_CAUSES.iter().any(|cause| last.ends_with(cause)) => return None,
-        last if last.ends_with("NonDeterministicError") => "WorkflowTaskNondeterministic",
-        last if last.starts_with("category=WorkflowTaskTimedOut") => "WorkflowTaskTimingOut",
-        _ => "WorkflowTaskFailing",
+        last if last.ends_with("NonDeterministicError") => TASK_NONDETERMINISTIC,
+        last if last.starts_with("category=WorkflowTaskTimedOut") => TASK_TIMING_OUT,
+        _ => TASK_FAILING,
     };
     Some(format!("{cause}:{}", workflow_type(run)))
 }
 
 fn is_of_workflow_task(reason: &str) -> bool {
-    reason.starts_with("WorkflowTask")
+    matches!(cause_of(reason), TASK_FAILING | TASK_NONDETERMINISTIC | TASK_TIMING_OUT)
+}
+
+/// Returns a reason without its subject.
+fn cause_of(reason: &str) -> &str {
+    reason.split_once(':').map_or(reason, |(cause, _)| cause)
 }
 
 fn of_activity(activity: &Activity) -> Option<String> {
     if activity.paused {
         return Some(format!("ActivityPaused:{}", activity.activity_type));
     }
-    let failure = activity
-        .last_failure
-        .as_ref()
-        .filter(|_| activity.attempt > FAILURES_MIN)?;
+    if activity.attempt <= FAILURES_MIN {
+        return None;
+    }
+
+    let failure = activity.last_failure.as_ref()?;
     let heartbeats = activity
         .started_time
         .as_ref()

@@ -3,7 +3,8 @@
 //! # Contract
 //! Inside the server a version is the string `name:build`, and the empty string stands for unversioned workers.
 //!
-//! Each task has a *key version*, which follows from the state of its run and never from a queue's routing:
+//! Each task has a *key version*, which is part of the key of its backlog row. It depends only on the state of the run,
+//! so a change to a queue's routing does not rewrite any rows:
 //!
 //! | Key version | The task goes to |
 //! |---|---|
@@ -140,7 +141,10 @@ pub fn of_override(requested: &VersioningOverride) -> Option<WorkerDeploymentVer
         Some(Override::OneTime(one_time)) => one_time.target_deployment_version.clone(),
         Some(Override::AutoUpgrade(true)) => None,
         Some(Override::AutoUpgrade(false)) | None => {
-            parse_legacy(&requested.pinned_version).filter(|_| requested.deployment.is_none())
+            if requested.deployment.is_some() {
+                return None;
+            }
+            parse_legacy(&requested.pinned_version)
         }
     }
 }

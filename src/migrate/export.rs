@@ -1,9 +1,11 @@
-//! Moves a namespace to Temporal. The job runs on the metadata leader, and any later leader continues it.
+//! The background job behind `bristlecone migrate export`, which moves a namespace from this cluster to Temporal. It
+//! runs on the metadata leader. After a change of leader, the new leader continues the export.
 //!
 //! # Contract
-//! Temporal cannot hold a namespace or replace an imported run. So closed runs are copied while applications run, but
-//! open runs only once, while the namespace is held here. Everything is read back and compared before one Raft entry
-//! transfers the ownership.
+//! Temporal cannot suspend a namespace, and cannot replace a run that it has imported. Each run can therefore be copied
+//! only once, when it can no longer change. Closed runs are copied while applications keep running. Open runs are
+//! copied during *the pause*, in which this cluster holds the namespace and client calls wait. Everything is read back
+//! and compared before one Raft entry makes Temporal the owner.
 //!
 //! | Phase | The job | After a crash |
 //! | --- | --- | --- |
@@ -13,14 +15,16 @@
 //! | `ExportHeld` | checks again after a fence, and copies the rest | starts over, unless the copy is complete |
 //! | `ExportUndoing` | deletes a copy that has open runs | starts over |
 //!
-//! The namespace in Temporal records the copy's stage (`target::Stage`). So a deposed leader that still undoes an
-//! export never deletes a copy that a later one has handed over.
+//! The namespace in Temporal records how complete the copy is (`target::Stage`), and a complete copy is never deleted.
+//! This stops a deposed leader that is still undoing an export from deleting a copy that a later export has handed over
+//! to Temporal.
 
 mod blockers;
 mod dry_run;
 mod runs;
 mod schedules;
 mod settings;
+mod state;
 mod target;
 pub mod wire;
 
@@ -34,13 +38,14 @@ use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::grpc::is_transient;
 use bristlecone_proto::migration::export_position::Note;
-use bristlecone_proto::migration::{ExportPosition, Finding, Migration, Options, Phase, Progress, finding};
+use bristlecone_proto::migration::{Finding, Migration, Options, Phase, Progress, finding};
 use bristlecone_proto::node::migration_change::{Advance, Kind, Report};
-use bristlecone_proto::node::scan_runs::{Cursor, Part};
+use bristlecone_proto::node::scan_runs::Part;
 use bristlecone_proto::record::Namespace;
 use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus::Running;
 use bristlecone_proto::time::{duration_nanos, nanos, timestamp};
+use bristlecone_proto::{MissingField, Required};
 use bristlecone_query::{Check, Filter, Value};
 use bristlecone_runtime::planted;
 use bristlecone_runtime::retry::Retries;
@@ -55,6 +60,7 @@ use tonic::Status;
 pub use self::blockers::ExpectedPause;
 use self::blockers::Lasting;
 pub use self::dry_run::dry_run;
+use self::state::State;
 use self::target::{Stage, Target};
 pub use self::target::{check_access, prepare};
 use crate::job::{Context, POLL_NANOS_MAX, RETRY};
@@ -65,14 +71,12 @@ use crate::throttled::{Caller, Throttled};
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Copying while live ends with the first round that has at most this many runs.
+/// The phase `ExportCopying` has caught up once a round finds at most this many closed runs to copy.
 const CAUGHT_UP_RUNS: usize = 100;
-/// One workflow task or message may keep clients waiting for this part of the pause, and at least for that time. With
-/// the default pause, their calls then do not time out.
+/// A single workflow task or message may keep clients waiting for `--max-pause` divided by this number, but at least
+/// for `QUIESCE_TIME_MIN`. With the default pause, that is short enough for client calls not to time out.
 const QUIESCE_PARTS: u32 = 15;
 const QUIESCE_TIME_MIN: Duration = Duration::from_secs(4);
-/// How often clients are released for that. If such tasks keep coming, the pause then waits for them.
-const RELEASES_MAX: u32 = 2;
 /// The longest time for which open runs are copied before their total copy time is estimated.
 const SPEED_SAMPLE_TIME_MAX: Duration = Duration::from_secs(5);
 /// How many open runs, and how many of their task queues, are checked for workers in Temporal.
@@ -104,30 +108,7 @@ struct Export<'a> {
     state: Mutex<State>,
 }
 
-#[derive(Default)]
-struct State {
-    /// By slot: how far the closed runs have been copied.
-    closed: BTreeMap<u32, Cursor>,
-    progress: Progress,
-    /// The blockers that the latest check has found.
-    blockers: Option<String>,
-    /// The notes for the operator, by subject.
-    notes: BTreeMap<String, Note>,
-    /// The settings that were last copied to Temporal.
-    copied_settings: Option<Namespace>,
-    /// The earliest time at which a copied run with open relatives times out, and its workflow id.
-    family_timeout: Option<(i64, String)>,
-    /// The count of runs and the notes before the first open run was copied. Each attempt at those starts from them.
-    before_open_runs: Option<(u64, BTreeMap<String, Note>)>,
-    /// The workflow tasks and messages that the pause is waiting for.
-    lasting: Lasting,
-    /// How often the pause was ended because of those.
-    releases: u32,
-    /// How long the pause takes at least.
-    shortest_pause: Duration,
-}
-
-/// Exports namespaces, one at a time, until the node stops.
+/// Runs the export job until the node stops. It exports one namespace at a time.
 pub fn run(ctx: Context) -> BoxFuture<'static, ()> {
     ctx.meta.jobs().clone().run(ExportJob(ctx))
 }
@@ -139,13 +120,13 @@ impl LeaderJob for ExportJob {
 
     /// Works on one export until it ends or is superseded. The export retries its own steps.
     async fn pass(&mut self) -> Outcome {
-        let restart_key = |id: &str, it: &Migration| {
+        let restart_key = |id: &str, migration: &Migration| {
             (
                 id.to_owned(),
-                it.attempt,
-                it.endpoint.clone(),
-                it.options,
-                it.phase() == Phase::ExportUndoing,
+                migration.attempt,
+                migration.endpoint.clone(),
+                migration.options,
+                migration.phase() == Phase::ExportUndoing,
             )
         };
         let ctx = &self.0;
@@ -154,12 +135,13 @@ impl LeaderJob for ExportJob {
         };
         let begun = Some(restart_key(&namespace.id, &migration));
         let is_superseded = |view: &MetaView| {
-            (current(view).map(|(namespace, it)| restart_key(&namespace.id, &it)) != begun).then_some(())
+            (current(view).map(|(namespace, migration)| restart_key(&namespace.id, &migration)) != begun).then_some(())
         };
+        let is_being_exported = |namespace: &Namespace| is_unfinished(namespace.migration_phase());
         tokio::select! {
             biased;
             () = ctx.wait_for(is_superseded) => {}
-            never = ctx.record_outcomes(Self::JOB, |it| is_unfinished(it.migration_phase())) => match never {},
+            never = ctx.record_outcomes(Self::JOB, is_being_exported) => match never {},
             () = ctx.export(&namespace, &migration).then(|()| sleep(RETRY.longest_pause_after(1))) => {}
         }
         let failure = ctx.meta.view().namespace_by_id(&namespace.id).and_then(|entry| {
@@ -170,7 +152,8 @@ impl LeaderJob for ExportJob {
                 .filter(|now| now.phase() == Phase::ExportUndoing)?;
             (migration.phase() != now.phase() && !now.failure.is_empty()).then(|| now.failure.clone())
         });
-        // This is not returned, because the undo must follow without a pause.
+        // Record the failure instead of returning it. The job runner would back off after an error, but the undo must
+        // start immediately.
         if let Some(failure) = failure {
             ctx.meta
                 .jobs()
@@ -196,21 +179,11 @@ impl Context {
     async fn export(&self, namespace: &Namespace, migration: &Migration) {
         let id = namespace.id.as_str();
         let attempt = migration.attempt;
-        let connection = self.dialer.dial(&migration.endpoint.clone().unwrap_or_default());
-        let target = connection.map(|connection| {
-            let rate = migration.options.unwrap_or_default().rate;
-            let caller = Caller::Job(self.meta.clone(), id.into());
-            Target::new(
-                Client::new(
-                    Arc::new(Throttled::new(connection, rate, caller)),
-                    &migration.remote_namespace,
-                ),
-                id,
-            )
-        });
+        let target = self.connect_to_target(id, migration);
         if migration.phase() == Phase::ExportUndoing {
             return self.undo(namespace, migration, target.ok()).await;
         }
+
         let rename = Rename {
             from_name: namespace.name.clone(),
             from_id: id.to_owned(),
@@ -218,7 +191,7 @@ impl Context {
             to_id: migration.remote_namespace_id.clone(),
         };
         let failure = match target {
-            Err(status) => status.message().to_owned(),
+            Err(Error::Permanent(failure) | Error::Transient(failure)) => failure,
             Ok(target) => {
                 let large_copies = Semaphore::new(runs::LARGE_COPIES);
                 let state = Mutex::new(State::resume(migration));
@@ -242,8 +215,10 @@ impl Context {
                 failure
             }
         };
+
         tracing::warn!(namespace = namespace.name, failure, "the export has failed");
-        // Retries until the failure is recorded: applications may be waiting, and a new attempt would not know of it.
+        // Retry until the failure is recorded. Applications may be waiting, and a new attempt would not know that this
+        // attempt has failed.
         let mut retries = RETRY.begin();
         while let Some((_, now)) = current(&self.meta.view()).filter(|(_, now)| now.phase().is_exporting())
             && self
@@ -253,6 +228,19 @@ impl Context {
         {
             retries.pause().await;
         }
+    }
+
+    fn connect_to_target(&self, id: &str, migration: &Migration) -> Result<Target> {
+        let endpoint = migration.endpoint.as_ref().required("Migration.endpoint")?;
+        let options = migration.options.required("Migration.options")?;
+
+        let connection = self
+            .dialer
+            .dial(endpoint)
+            .map_err(|status| Error::Permanent(status.message().to_owned()))?;
+        let caller = Caller::Job(self.meta.clone(), id.into());
+        let throttled = Arc::new(Throttled::new(connection, options.rate, caller));
+        Ok(Target::new(Client::new(throttled, &migration.remote_namespace), id))
     }
 
     /// Deletes a copy that has open runs, which must never run, and reports what remains in Temporal.
@@ -331,7 +319,10 @@ impl Context {
             .count();
         Ok((
             count,
-            ExpectedPause::of(count, queues + view.deployments(id).map_or(0, |it| it.iter().count())),
+            ExpectedPause::of(
+                count,
+                queues + view.deployments(id).map_or(0, |deployments| deployments.iter().count()),
+            ),
         ))
     }
 
@@ -351,8 +342,8 @@ impl Context {
         for queue in queues.into_iter().take(QUEUES_CHECKED_MAX) {
             if let Some(identity) = target.poller(&queue, since).await? {
                 return Err(Error::Permanent(format!(
-                    "worker {identity} polls task queue {queue} in Temporal, and would run tasks twice; stop it, and \
-                     wait 70s"
+                    "worker {identity} polls task queue {queue} in Temporal, and would run tasks twice; stop the \
+                     worker, wait 70s for its last poll to expire, and export again"
                 )));
             }
         }
@@ -378,10 +369,11 @@ impl Export<'_> {
             let namespace = self.namespace()?;
             let migration = namespace.migration.as_deref().cloned().unwrap_or_default();
             let phase = migration.phase();
-            let options = migration.options.unwrap_or_default();
             if !phase.is_exporting() {
                 return Ok(());
             }
+            let options = migration.options.required("Migration.options")?;
+
             let step = if phase == Phase::ExportCopying {
                 pause_end = None;
                 self.copy_while_live(options).await
@@ -396,6 +388,7 @@ impl Export<'_> {
             if step.is_ok() {
                 self.state.lock().progress.error.clear();
             }
+
             match step {
                 Ok(next) if next == phase => sleep(DRAIN_CHECK_INTERVAL).await,
                 Ok(next) => {
@@ -449,9 +442,9 @@ impl Export<'_> {
         blockers::check_permanent(&found, options).map(|()| found)
     }
 
-    /// Waits for the activities, workflow tasks and messages that exist now, so that nothing is held back for a long
-    /// one. A worker renews a task for as long as a local activity takes. This is needless if the operator lets the
-    /// pause wait for them at least as long.
+    /// Waits for the activities, workflow tasks and messages that are in progress now, so that a long-running one does
+    /// not hold up applications later. (A workflow task lasts as long as its local activities.) Does nothing if the
+    /// pause itself would wait for them at least as long.
     async fn await_lasting_work(&self, options: Options) -> Result<()> {
         if drain_timeout(options) <= quiesce_time(options) {
             return Ok(());
@@ -471,12 +464,11 @@ impl Export<'_> {
         Ok(())
     }
 
-    /// Fails soon after the copying of open runs has begun, if it is too slow. Otherwise it never completes.
+    /// Measures how fast open runs are being copied, and fails if they would not fit into the pause. Otherwise it never
+    /// completes.
     async fn watch_speed(&self, options: Options) -> Result<()> {
-        let (before, sample_time) = (
-            self.state.lock().progress.runs_copied,
-            SPEED_SAMPLE_TIME_MAX.min(pause_max(options) / 4),
-        );
+        let before = self.state.lock().progress.runs_copied;
+        let sample_time = SPEED_SAMPLE_TIME_MAX.min(pause_max(options) / 4);
         sleep(sample_time).await;
         // Counts the copies in progress as finished, so that the estimate is a lower bound.
         let begun = self.state.lock().progress.runs_copied - before + runs::CONCURRENT_COPIES as u64;
@@ -532,12 +524,14 @@ impl Export<'_> {
 
     /// Does the work of a phase in which applications wait. Returns the next phase.
     async fn pause(&self, phase: Phase, options: Options) -> Result<Phase> {
-        if phase == Phase::ExportHeld {
+        if phase == Phase::ExportHeld && !planted!(ExportNotFenced) {
             self.ctx.data.fence_shards(self.id, deadline()).await?;
         }
         let found = self.blockers().await?;
         blockers::check_permanent(&found, options)?;
-        if let Some(reason) = blockers::of_open_runs(&found, options).filter(|_| !planted!(ExportedUnsettled)) {
+        if let Some(reason) = blockers::of_open_runs(&found, options)
+            && !planted!(ExportedUnsettled)
+        {
             blockers::check_deadlines(&found, options, self.ctx.clock.wall(), Duration::ZERO, Duration::ZERO)?;
             return Ok(self.state.lock().keep_waiting(&found, reason, options, Instant::now()));
         }
@@ -545,6 +539,7 @@ impl Export<'_> {
         if phase != Phase::ExportHeld {
             return Ok(Phase::ExportHeld);
         }
+
         if self.require_stage(&Stage::ALL).await? != Stage::Complete {
             self.copy_settings().await?;
             while !self.copy_closed_runs(0).await? {}
@@ -662,7 +657,7 @@ impl Export<'_> {
             let waiting = state
                 .blockers
                 .clone()
-                .map(|it| self.ctx.finding(finding::Kind::Note, "waiting".into(), it));
+                .map(|reason| self.ctx.finding(finding::Kind::Note, "waiting".into(), reason));
             Report {
                 progress: Some(state.progress.clone()),
                 findings: waiting.into_iter().chain(notes).collect(),
@@ -677,81 +672,18 @@ impl Export<'_> {
     }
 }
 
-impl State {
-    /// Continues at the position that an earlier leader has reported.
-    fn resume(migration: &Migration) -> Self {
-        let Some(position) = migration.progress.as_ref().and_then(|it| it.export_position.clone()) else {
-            return Self::default();
-        };
-        let is_first_pass_done = migration.phase() != Phase::ExportCopying;
-        let cursor = |time: &i64| Cursor {
-            time: *time,
-            run_ids: Vec::new(),
-        };
-        Self {
-            closed: (0..).zip(position.copied_before.iter().map(cursor)).collect(),
-            notes: position.notes.clone(),
-            progress: Progress {
-                runs_total: migration.progress.as_ref().map_or(0, |it| it.runs_total),
-                runs_copied: position.runs_copied,
-                is_first_pass_done,
-                export_position: Some(position),
-                ..Progress::default()
-            },
-            ..Self::default()
-        }
-    }
-
-    /// Returns the next phase of a pause that has `found` blockers. If one lasts, clients are released until it ends.
-    fn keep_waiting(&mut self, found: &[blockers::Blocker], reason: String, options: Options, now: Instant) -> Phase {
-        self.blockers = Some(reason);
-        self.lasting.update(found, options, now);
-        let lasting = now
-            .checked_sub(quiesce_time(options))
-            .and_then(|time| self.lasting.describe_since(time));
-        if lasting.is_none() || self.releases >= RELEASES_MAX {
-            return Phase::ExportQuiescing;
-        }
-        (self.lasting, self.releases) = (Lasting::default(), self.releases + 1);
-        Phase::ExportCopying
-    }
-
-    /// Discards what an earlier attempt at the open runs has counted.
-    fn begin_open_runs(&mut self) {
-        let before = self
-            .before_open_runs
-            .get_or_insert_with(|| (self.progress.runs_copied, self.notes.clone()));
-        (self.progress.runs_copied, self.notes) = before.clone();
-        self.progress.schedules_copied = 0;
-    }
-
-    /// Puts the position into the progress. It stays as it is after the first pass, when open runs are counted too.
-    fn save_position(&mut self) {
-        let Some(last) = self
-            .closed
-            .keys()
-            .next_back()
-            .filter(|_| !self.progress.is_first_pass_done)
-        else {
-            return;
-        };
-        let time = |slot| self.closed.get(&slot).map_or(0, |cursor| cursor.time);
-        // The ids of the runs at a cursor's time would make the record too large, so those are compared again.
-        let repeated = self.closed.values().map(|cursor| cursor.run_ids.len() as u64).sum();
-        self.progress.export_position = Some(ExportPosition {
-            copied_before: (0..=*last).map(time).collect(),
-            runs_copied: self.progress.runs_copied.saturating_sub(repeated),
-            notes: self.notes.clone(),
-        });
-    }
-}
-
 impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Self {
         match rejection.code {
             reply::code::DATA_LOSS => Self::Permanent(rejection.message),
             _ => Self::Transient(rejection.message),
         }
+    }
+}
+
+impl From<MissingField> for Error {
+    fn from(missing: MissingField) -> Self {
+        Self::Permanent(missing.to_string())
     }
 }
 
@@ -805,58 +737,4 @@ fn drain_timeout(options: Options) -> Duration {
 
 fn deadline() -> Instant {
     Instant::now() + CALL_TIMEOUT
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_next_leader_continues_at_the_reported_position() {
-        let mut state = State::default();
-        for (slot, time, run_id) in [(2, 10, "a"), (2, 20, "b"), (0, 5, "c")] {
-            state.closed.entry(slot).or_default().advance(time, run_id.into());
-            state.progress.runs_copied += 1;
-        }
-        state.notes.insert(
-            "closed runs".into(),
-            Note {
-                message: "are not copied".into(),
-                count: 7,
-            },
-        );
-        state.save_position();
-        // An open run, which the next leader copies again.
-        state.progress.is_first_pass_done = true;
-        state.progress.runs_copied = 4;
-        state.save_position();
-
-        let resumed = State::resume(&Migration {
-            progress: Some(state.progress),
-            ..Migration::default()
-        });
-        assert!(resumed.closed.values().map(|cursor| cursor.time).eq([5, 0, 20]));
-        assert_eq!(
-            (resumed.progress.runs_copied, resumed.notes),
-            (1, state.notes),
-            "b and c are compared again"
-        );
-    }
-
-    #[test]
-    fn clients_are_released_if_one_workflow_task_keeps_them_waiting() {
-        let task = [blockers::Blocker {
-            kind: blockers::Kind::RunningWorkflowTask.into(),
-            ..Default::default()
-        }];
-        let mut state = State::default();
-        let began = Instant::now();
-        let mut phase_at = |time| state.keep_waiting(&task, String::new(), Options::default(), time);
-        for expected in [Phase::ExportCopying, Phase::ExportCopying, Phase::ExportQuiescing] {
-            assert_eq!(
-                [phase_at(began), phase_at(began + QUIESCE_TIME_MIN)],
-                [Phase::ExportQuiescing, expected]
-            );
-        }
-    }
 }

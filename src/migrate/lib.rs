@@ -1,4 +1,8 @@
-//! Moves a namespace from Temporal and back, and restores single workflows into a live cluster.
+//! Moves a namespace from Temporal into this cluster (a *migration*), or from this cluster to Temporal (an *export*).
+//!
+//! The CLI runs [`plan`] to report what a migration would do. The metadata leader runs [`job`], which copies a
+//! namespace and then takes it over in a *cutover*, and [`export`]. Both [`plan`] and [`job`] read Temporal through
+//! [`source`]. `docs/internals/migration.md` explains the design.
 //!
 //! # Contract
 //! All traffic to Temporal goes through [`temporal::Temporal`], which the simulation replaces. [`plan`] only reads.
@@ -6,8 +10,7 @@
 pub mod export;
 pub mod job;
 pub mod plan;
-mod rename;
-pub mod restore;
+pub mod rename;
 pub mod source;
 pub mod temporal;
 mod throttled;

@@ -1,4 +1,5 @@
-//! Plans the migration of a namespace from Temporal: what it would move, how long it would take, and its blockers.
+//! Builds the report of `bristlecone migrate plan`: what a migration would copy, how long it would take, and what would
+//! block it. This runs in the CLI, and needs no cluster.
 //!
 //! # Contract
 //! Planning only reads, at a bounded rate and one page of runs at a time. It uses the copier's reader and the shards'
@@ -161,7 +162,8 @@ pub async fn build(connection: Arc<dyn Temporal>, options: &Options, report: imp
     let client = Client::new(Arc::clone(&throttled) as Arc<dyn Temporal>, &options.namespace);
     let api = if options.public_only { Api::Public } else { Api::Admin };
     let names = Names::default();
-    let source = Source::open(client.clone(), api, names.clone()).await?;
+    // A plan lists all blockers. Those of the server itself come from `Source::check` below.
+    let source = Source::open_even_if_unsupported(client.clone(), api, names.clone()).await?;
     let plan = Plan {
         version: source.version().to_owned(),
         namespace_id: source.namespace_id().to_owned(),
@@ -201,7 +203,7 @@ fn preparations(plan: &Plan, queues: &[Queue], endpoints: Vec<String>) -> Vec<So
         .iter()
         .flat_map(|queue| queue.pollers.iter().map(|poller| (&poller.identity, &queue.key.name)));
     let workers = pollers.collect::<BTreeSet<_>>().into_iter().map(|(identity, queue)| {
-        let remedy = "point each at this cluster after `migrate start`; the cutover is refused until then";
+        let remedy = "point each worker at this cluster after `migrate start`; the cutover is refused until then";
         warning(
             "worker",
             format_args!("worker {identity}"),
@@ -307,8 +309,9 @@ impl Planner<'_> {
             self.plan.histories_read += 1;
             self.unless_refused(history)?;
         }
-        self.unsettled
-            .extend(unsettled.filter(|_| self.unsettled.len() < UNSETTLED_MAX));
+        if self.unsettled.len() < UNSETTLED_MAX {
+            self.unsettled.extend(unsettled);
+        }
         // One that has closed since it was listed is in the next listing.
         if run.is_open() {
             self.add_open_run(&run);
@@ -360,7 +363,7 @@ impl Planner<'_> {
                     run.next_event_id - 1,
                     run.history_bytes
                 ),
-                "give this cluster Temporal's limit.historyCount.error and limit.historySize.error first",
+                "first set limit.historyCount.error and limit.historySize.error in this cluster to Temporal's values",
             ));
         }
     }
@@ -488,10 +491,11 @@ fn refusal(subject: &str, rejection: &Rejection) -> Error {
             "large-state",
             subject,
             &rejection.message,
-            "give this cluster Temporal's limits first",
+            "first raise this cluster's limits to Temporal's values",
         )
     } else {
-        let remedy = "change, reset or delete it. If a setting is named, give this cluster Temporal's value instead";
+        let remedy = "change, reset or delete it. If the problem names a setting, set it to Temporal's value in this \
+                      cluster instead";
         blocker("not-importable", subject, &rejection.message, remedy)
     })
 }
@@ -510,7 +514,7 @@ mod tests {
             plan.estimate(500, Duration::from_millis(10));
             preparations(&plan, &[], Vec::new())
                 .into_iter()
-                .map(|it| it.kind)
+                .map(|finding| finding.kind)
                 .collect::<Vec<_>>()
         };
         assert_eq!((kinds(1_000), kinds(2_000)), (vec![], vec!["long-pause".to_owned()]));

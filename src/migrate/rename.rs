@@ -1,6 +1,8 @@
-//! Rewrites the references to a namespace in events, for a run that moves to a namespace with another name or id.
+//! Rewrites the references to a namespace in history events. Exports and workflow restores use this when a run moves to
+//! a namespace with another name or id.
 //!
-//! Servers follow the ids to parents and children, and SDKs compare the names with their commands during a replay.
+//! Both must be rewritten: servers use the id to find parents and children, and SDKs compare the name with their
+//! commands during a replay.
 
 use bristlecone_proto::temporal::api::common::v1::link::Variant;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
@@ -8,7 +10,7 @@ use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as 
 
 /// The old and the new identity of a namespace.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Rename {
+pub struct Rename {
     /// The old name.
     pub from_name: String,
     /// The old id, or empty if it is unknown.
@@ -66,10 +68,10 @@ fn reference(attributes: &mut A) -> Option<(&mut String, &mut String)> {
     macro_rules! of {
         ($($variant:ident),*) => {
             match attributes {
-                A::WorkflowExecutionStartedEventAttributes(it) => {
-                    Some((&mut it.parent_workflow_namespace, &mut it.parent_workflow_namespace_id))
+                A::WorkflowExecutionStartedEventAttributes(started) => {
+                    Some((&mut started.parent_workflow_namespace, &mut started.parent_workflow_namespace_id))
                 }
-                $(A::$variant(it) => Some((&mut it.namespace, &mut it.namespace_id)),)*
+                $(A::$variant(fields) => Some((&mut fields.namespace, &mut fields.namespace_id)),)*
                 _ => None,
             }
         };

@@ -1,13 +1,16 @@
-//! Reads a namespace at Temporal, in the form that the importer takes.
+//! Reads the *source* of a migration, a namespace in Temporal, and converts its runs, schedules and settings into the
+//! form that our state machine imports. The migration job and the plan both read through [`Source`].
 //!
 //! # Contract
 //! Only [`Source::complete_schedule`] and `handover.rs` write to the source, and no failed call is retried. Unknown
 //! content is refused, with an error that names it.
 //!
-//! A run is read in two steps: its state, and then its history up to the event at which that state ends. The two
-//! therefore agree, however the run changes meanwhile. The state comes from Temporal's admin service. The public API
-//! shows less: no request ids of signals, and no buffered events, so there a run is *unsettled* while it has a started
-//! workflow task.
+//! A run is read in two steps: first its state, and then its history up to the last event of that state. The two
+//! therefore agree even if the run changes in between.
+//!
+//! The state normally comes from Temporal's admin service. The public API does not show the request ids of signals, or
+//! buffered events. With that API, a run with a started workflow task is *unsettled*: it must be read again before a
+//! cutover.
 
 mod check;
 mod described;
@@ -22,6 +25,8 @@ mod run;
 mod schedule;
 mod settled;
 mod stored;
+#[cfg(test)]
+mod tests;
 pub mod wire;
 
 use std::collections::BTreeMap;
@@ -44,13 +49,12 @@ use bytes::Bytes;
 use prost_types::Timestamp;
 use tonic::{Code, Status};
 
-pub use self::events::{Relative, client_identity, linked_run_id, relatives};
-pub(crate) use self::events::{decode_whole, is_reset, search_attributes};
+pub use self::events::{Relative, client_identity, decode_whole, linked_run_id, relatives};
+pub(crate) use self::events::{is_reset, search_attributes};
 pub use self::handover::HANDOVER_KEY;
 pub(crate) use self::handover::Handover;
 pub use self::history::History;
-pub use self::metadata::{Deployment, Metadata, Queue};
-pub(crate) use self::metadata::{deployment_changes, queue_change};
+pub use self::metadata::{Deployment, Metadata, Queue, deployment_changes, queue_change};
 pub use self::names::Names;
 pub(crate) use self::release::{Ability, Release};
 pub use self::run::Run;
@@ -154,12 +158,22 @@ pub struct Listed {
 }
 
 impl Source {
-    /// Reads Temporal's version and the namespace's settings. An untested release is read through the public API; see
-    /// [`Source::check_server`].
+    /// Reads Temporal's version and the namespace's settings, and checks that migrating from this server is supported.
     ///
     /// # Errors
-    /// A call failed, the namespace is missing, or the admin service is needed but closed.
+    /// A call failed, the server is unsupported, the namespace is missing, or the admin service is needed but not
+    /// accessible.
     pub async fn open(client: Client, api: Api, names: Names) -> Result<Self> {
+        let source = Self::open_even_if_unsupported(client, api, names).await?;
+        match source.server_blockers().into_iter().next() {
+            Some(blocker) => Err(Error::Refused(blocker)),
+            None => Ok(source),
+        }
+    }
+
+    /// Like [`Source::open`], but accepts an unsupported server, which [`Source::check`] then reports as a blocker. An
+    /// untested release is read through the public API.
+    pub(crate) async fn open_even_if_unsupported(client: Client, api: Api, names: Names) -> Result<Self> {
         let version = read_version(&client).await?;
         let release = Release::of(&version);
         let api = if release.refusal().is_some() { Api::Public } else { api };
@@ -182,6 +196,7 @@ impl Source {
             check_is_temporal(&client).await?;
             return Err(admin_closed(&status));
         }
+
         let endangers_updates =
             api == Api::Admin && !release.has(Ability::UpdatesSurviveEviction) && allows_updates(&client).await?;
         let has_admin = api == Api::Admin && !endangers_updates;
@@ -502,7 +517,7 @@ fn is_denied(status: &Status) -> bool {
     )
 }
 
-/// Turns the error for a feature that Temporal lacks or has turned off into `None`.
+/// Turns the error for a feature that Temporal does not have, or has turned off, into `None`.
 fn unless_unimplemented<T>(outcome: std::result::Result<T, Status>) -> Result<Option<T>> {
     match outcome {
         Err(status) if status.code() == Code::Unimplemented => Ok(None),

@@ -1,4 +1,5 @@
-//! Calls to a Temporal frontend.
+//! The interface through which migrations, exports and the migration proxy call a Temporal frontend. Production
+//! connects over gRPC, and the simulation substitutes its own Temporal.
 //!
 //! # Contract
 //! A [`Temporal`] carries bytes, and never retries. A status that Temporal sent is returned as it is, with its details.

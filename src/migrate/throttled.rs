@@ -1,4 +1,5 @@
-//! A rate-limited connection to Temporal, which leaves most of its capacity to the applications.
+//! A rate-limited connection to Temporal. Plans, migrations and exports use it, so that they leave most of Temporal's
+//! capacity to the applications.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -10,7 +10,7 @@ use bristlecone_api::frontend::{CallMetadata, Frontend, Result};
 use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
 
-use super::{Env, NodeConfig, RequestedNamespace, start};
+use crate::{Env, NodeConfig, RequestedNamespace, start};
 
 async fn call<Q: RpcRequest>(frontend: &Frontend, metadata: CallMetadata<'_>, request: Q) -> Result<Q::Response> {
     let endpoint = Endpoint::new(rpcs::all().find(|rpc| rpc.name == Q::RPC).expect("the RPC is declared"));

@@ -1,6 +1,7 @@
 //! The startup configuration of a node.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,16 +10,16 @@ use std::time::Duration;
 use bristlecone_api::auth::AuthOptions;
 use bristlecone_api::console::ConsoleOptions;
 use bristlecone_archive::locations::ArchivalOptions;
-use bristlecone_base::config::Settings;
 use bristlecone_base::memory::Plan;
 use bristlecone_base::tls::TlsOptions;
 use bristlecone_base::traces::TraceOptions;
+use bristlecone_config::Settings;
 use bristlecone_objects::{BlobUri, Keys};
+use bristlecone_proto::node::FileProblems;
 use bristlecone_proto::{FEATURE_LEVEL_MAX, FeatureLevels};
 
-use super::ConfigSource;
-use super::identity::KEYRING_FILE;
-use super::peer_tls::PeerTlsOptions;
+use crate::identity::KEYRING_FILE;
+use crate::peer_tls::PeerTlsOptions;
 
 /// The default of [`NodeConfig::replace_after`].
 pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(30);
@@ -74,7 +75,8 @@ pub struct NodeConfig {
     pub metrics_insecure: bool,
     /// Where the node sends traces; `None` disables them.
     pub tracing: Option<TraceOptions>,
-    /// Allows ports that other machines can reach to lack TLS or authorization. It turns neither off.
+    /// Allows ports that other machines can reach to run without TLS or authorization. If either is configured, it
+    /// stays on.
     pub insecure: bool,
     /// Where namespaces may archive to.
     pub archival: ArchivalOptions,
@@ -238,4 +240,10 @@ impl NodeConfig {
             source: None,
         }
     }
+}
+
+/// The flags and files from which a node's configuration was built.
+pub trait ConfigSource: Debug + Send + Sync {
+    /// Reads and validates them again, blocking the calling thread. The messages contain no secrets.
+    fn check(&self) -> FileProblems;
 }

@@ -19,10 +19,10 @@ use bristlecone_storage::vfs::{DirLock, ModelVfs, RealVfs, Vfs};
 use bristlecone_transport::{Network, TcpNetwork};
 use tokio::sync::watch;
 
-use super::config::NodeConfig;
-use super::identity::DataDir;
-use super::repair::{self, Repairable, RocksFiles, StoreFiles};
+use crate::config::NodeConfig;
+use crate::identity::DataDir;
 use crate::jobs::outbound::http::{HttpTransport, SystemHttp};
+use crate::recovery::repair::{self, Repairable, RocksFiles, StoreFiles};
 
 /// Everything through which a node reaches the outside world.
 #[derive(Debug, Clone)]
@@ -47,9 +47,9 @@ pub struct Env {
     pub tasks: Tasks,
     /// Overrides the log and Raft settings. `None` selects defaults for an on-disk or in-memory node.
     pub tuning: Option<Tuning>,
-    /// Whether to serve the API on a port. If not, it is available only through [`super::Node::service`].
+    /// Whether to serve the API on a port. If not, it is available only through [`crate::Node::service`].
     pub api_port: bool,
-    /// Serves the calls of a standby that [`super::start()`] is running, even without an API port.
+    /// Serves the calls of a standby that [`crate::start()`] is running, even without an API port.
     pub standby: StandbySlot,
     /// `None` if the store cannot be replaced, as in memory.
     pub(super) repairable: Option<Repairable>,
@@ -176,11 +176,11 @@ impl Env {
         }
     }
 
-    /// Prepares an empty data directory for its first start. Call this before [`super::start()`] if the environment was
+    /// Prepares an empty data directory for its first start. Call this before [`crate::start()`] if the environment was
     /// created with [`Env::new`].
     ///
     /// # Errors
-    /// The directory has data but no identity, or it is empty and the role is [`super::Role::Restart`].
+    /// The directory has data but no identity, or it is empty and the role is [`crate::Role::Restart`].
     pub fn prepare(&self, config: &NodeConfig) -> anyhow::Result<()> {
         self.data_dir(config)?.prepare(&config.role, &new_id(&*self.entropy))
     }

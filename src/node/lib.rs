@@ -1,49 +1,43 @@
 //! A node: constructs and wires all components at startup, runs their background loops, and shuts them down.
 //!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | [`server`] | Validates the flags, and supervises the node for the CLI or an embedding application |
+//! | `startup`, `stop` | Start the node, and shut it down gracefully |
+//! | [`recovery`] | Repair, restore, the standby, and recovery from surviving disks |
+//! | `membership` | Creates or joins a cluster |
+//! | `reconciler` | Makes replicas and leaders match the metadata, and decides whether the node is ready |
+//! | [`jobs`] | Background work, such as namespace deletion and outbound calls |
+//! | `ports`, `metrics` | The ports for clients and for monitoring |
+//! | `peer_service`, `peer_tls` | Requests from other nodes, and TLS between nodes |
+//! | [`config`], `env`, `identity`, `resources` | The settings, environment and data directory that the others use |
+//!
 //! # Contract
 //! [`launch`] and [`start()`] return once the API accepts requests. A new node waits for its cluster without a time
 //! limit, but a member starts even without a quorum. Until then, the node's ports say what it is waiting for.
 //! [`Node::stop`] shuts down gracefully. After [`Ending::Failed`] its tasks must be stopped: storage or a background
-//! task has failed, and continuing could violate the node's guarantees. The same holds after a [`Restart`], with which
-//! a start or a running node can end; the caller then starts the node again.
+//! task has failed, and continuing could violate the node's guarantees. A start or a running node can also end with
+//! [`Restart`]. The caller then stops the node's tasks in the same way, and starts it again.
 
 #[cfg(test)]
 mod admission_tests;
-mod bootstrap;
 pub mod config;
-mod copy_check;
-mod discovery;
 mod env;
-mod exposure;
-mod feature_level;
 #[cfg(test)]
 mod format_tests;
-mod founding;
-mod guard;
 mod identity;
 pub mod jobs;
-mod joins;
+mod membership;
 mod metrics;
-mod namespaces;
+mod peer_service;
 mod peer_tls;
 mod ports;
-mod profile;
-mod quorum;
-mod readiness;
 mod reconciler;
 pub mod recovery;
-mod repair;
 mod resources;
-mod restart_check;
-pub mod restore;
-mod second_cluster;
 pub mod server;
-mod standby;
-mod start;
+mod startup;
 mod stop;
-mod takeover;
-mod token_keys;
-mod wiring;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -55,18 +49,17 @@ use bristlecone_storage::vfs::RealVfs;
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 
-pub use config::{NodeConfig, RequestedNamespace, Role, StandbyOf, TestService};
+pub use config::{ConfigSource, NodeConfig, RequestedNamespace, Role, StandbyOf, TestService};
 pub use env::{Env, SystemEntropy, Tuning};
 pub use identity::DataDir;
 pub use peer_tls::{PeerCertificates, PeerTlsOptions};
-pub use repair::{Restart, StoreFiles};
+pub use recovery::repair::{Restart, StoreFiles};
 pub use resources::Resources;
-pub use restart_check::ConfigSource;
 
 use bristlecone_api::auth::Guard;
 use bristlecone_api::grpc::ApiService;
-use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::node_health::{Clocks, Disk, Health};
+use bristlecone_config::DynamicConfig;
 use bristlecone_diagnostics::node::{ClusterControl, NodeInfo};
 use bristlecone_engine::matching::Queues;
 use bristlecone_engine::metadata::Meta;
@@ -74,6 +67,7 @@ use bristlecone_engine::routing::NamespaceData;
 use bristlecone_transport::Peers;
 
 use self::ports::Ports;
+use self::recovery::repair;
 
 /// This program's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -102,9 +96,9 @@ pub struct Node {
 pub enum Ending {
     /// It is being removed from the cluster. The caller should run [`Node::stop`].
     Retired,
-    /// It failed for the given reason, and its tasks must be stopped at once.
+    /// It failed for the given reason, and its tasks must be stopped immediately.
     Failed(FatalError),
-    /// Its state store is damaged. Its tasks must be stopped at once, and the next start repairs the store.
+    /// Its state store is damaged. Its tasks must be stopped immediately, and the next start repairs the store.
     Restart(Restart),
 }
 
@@ -118,13 +112,13 @@ pub enum Ending {
 pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Result<Node> {
     let lock = Env::lock(&config)?;
     // If the check fails, opening the directory reports the error.
-    let lacks = |name| {
+    let is_missing = |name| {
         config
             .data_dir
             .as_ref()
             .is_some_and(|dir| matches!(dir.join(name).try_exists(), Ok(false)))
     };
-    let is_empty = lacks("identity") && lacks("restored") && lacks("standby");
+    let is_empty = is_missing("identity") && is_missing("restored") && is_missing("standby");
     let disk = Disk::new(Arc::new(RealVfs), config.data_dir.as_deref());
     let mut has_room = disk.make_room_to_start();
     let ports = Ports::open(&config, true, resources.health(), Arc::default(), resources.tasks()).await?;
@@ -150,7 +144,7 @@ pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Re
 ///
 /// # Errors
 /// Fails with a message for the operator if the data directory is corrupt, a copy, from another cluster, or from a
-/// removed node; if a port is in use; or if joining is rejected for good. Fails with [`Restart`] during a repair.
+/// removed node; if a port is in use; or if joining is permanently rejected. Fails with [`Restart`] during a repair.
 pub fn start(config: NodeConfig, env: Env) -> BoxFuture<'static, anyhow::Result<Node>> {
     Box::pin(async move {
         let ports = Ports::open(
@@ -166,7 +160,7 @@ pub fn start(config: NodeConfig, env: Env) -> BoxFuture<'static, anyhow::Result<
 }
 
 async fn start_on(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Node> {
-    let started = Box::pin(start::run(ports, config.clone(), env.clone())).await;
+    let started = Box::pin(startup::run(ports, config.clone(), env.clone())).await;
     started.map_err(|error| repair::after_failed_start(&config, &env, error))
 }
 

@@ -1,4 +1,4 @@
-//! Releases what a node holds of the operating system, so that the process can start another node, or exit.
+//! Releases a node's tasks, ports, store and directory lock, so that the process can start another node, or exit.
 //!
 //! # Contract
 //! Many tasks and threads share the store and the file system, and the last to finish would close them at some later
@@ -16,7 +16,7 @@ use bristlecone_storage::vfs::{DirLock, Vfs};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::{Env, NodeConfig};
+use crate::{Env, NodeConfig};
 
 /// How long the release waits for work that cannot be aborted, such as a write to a slow disk.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,7 +50,7 @@ impl Default for Resources {
 
 impl Resources {
     /// Aborts the node's tasks, which closes its ports, then closes its store and unlocks its data directory. The
-    /// [`Node`](super::Node) must have been dropped. Returns `false` if that takes too long; the directory then stays
+    /// [`Node`](crate::Node) must have been dropped. Returns `false` if that takes too long; the directory then stays
     /// locked.
     pub async fn release(self) -> bool {
         self.release_within(RELEASE_TIMEOUT).await

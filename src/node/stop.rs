@@ -1,4 +1,5 @@
-//! Graceful shutdown.
+//! Shuts a node down gracefully, by handing its work to other nodes before it closes its storage. The supervisor calls
+//! [`Node::stop`] when a stop is requested or the node is removed from the cluster.
 //!
 //! # Contract
 //! A shutdown begins with a configurable delay, during which the node keeps serving. Every later step has a deadline,
@@ -25,8 +26,9 @@ use futures::future::{join, join_all};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::reconciler::ReconcilerContext;
-use super::{Env, Node, failure, reconciler};
+use crate::reconciler::ReconcilerContext;
+use crate::reconciler::readiness::GOAWAY_LEAD;
+use crate::{Env, Node, failure, reconciler};
 
 // All deadlines count from the end of the shutdown delay, so a step that finishes early leaves more time for the next.
 const TRANSFERRED_BY: Duration = Duration::from_secs(4);
@@ -40,8 +42,6 @@ const FLUSHED_BY: Duration = Duration::from_secs(23);
 const CALLS_TIME_DEFAULT: Duration = Duration::from_secs(10);
 /// How long a shard may take to commit its last batch.
 const LAST_BATCH_TIME: Duration = Duration::from_secs(1);
-/// Delay between sending GOAWAY and ending the polls, so that clients send their next polls on a new connection.
-pub(super) const GOAWAY_LEAD: Duration = Duration::from_millis(20);
 /// Time for the last messages to other nodes to be sent.
 const LINGER: Duration = Duration::from_millis(20);
 const TRANSFER_PAUSE: Duration = Duration::from_millis(100);
@@ -53,7 +53,7 @@ pub(super) struct Running {
     pub listener: oneshot::Receiver<()>,
     /// The operations of batch jobs that are in flight.
     pub batch_workers: InFlight,
-    /// Has the last restore point stored.
+    /// Stores a last restore point before the node exits.
     pub backup: Arc<BackupAgent>,
 }
 
@@ -77,7 +77,7 @@ impl Node {
     /// polls, sends GOAWAY, finishes calls and task deliveries, and flushes storage.
     ///
     /// # Errors
-    /// Storage or a background task failed during the shutdown. The remaining tasks must be stopped at once.
+    /// Storage or a background task failed during the shutdown. The remaining tasks must be stopped immediately.
     pub async fn stop(self, delay: Duration) -> Result<(), String> {
         let Self {
             env,

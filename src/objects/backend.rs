@@ -10,6 +10,10 @@ use super::{Error, Object};
 
 /// The most names that [`Backend::list_dirs`] returns.
 pub(super) const DIRS_MAX: usize = 100_000;
+/// The usual size of a page of a listing. It is the most that all three clouds return for one request.
+pub(super) const PAGE_OBJECTS: usize = 1_000;
+/// The size of the largest page of a listing.
+pub(super) const PAGE_OBJECTS_MAX: usize = 32_000;
 
 /// The result of one attempt.
 pub(super) type Attempt<'a, T> = BoxFuture<'a, Result<T, Error>>;
@@ -31,7 +35,7 @@ pub(super) trait Backend: Debug + Send + Sync + 'static {
 
     /// Returns the most objects to ask for in one call of [`Backend::list`].
     fn page_objects_max(&self) -> usize {
-        1_000
+        PAGE_OBJECTS
     }
 
     /// Returns the names of the directories in `prefix` that hold objects, in any order. May stop once it has more than

@@ -21,7 +21,7 @@ use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, mkdirat, openat, renameat
 use rustix::io::Errno;
 use tokio::sync::Semaphore;
 
-use super::backend::{Attempt, Backend, DIRS_MAX, Download, clip, no_such_object};
+use super::backend::{Attempt, Backend, DIRS_MAX, Download, PAGE_OBJECTS_MAX, clip, no_such_object};
 use super::{Error, Object, key};
 
 /// The most threads that work on one directory.
@@ -128,9 +128,9 @@ impl Backend for Directory {
         })
     }
 
-    /// Each page reads the whole directory.
+    /// Pages are large, because each page reads the whole directory.
     fn page_objects_max(&self) -> usize {
-        32_000
+        PAGE_OBJECTS_MAX
     }
 
     fn list_dirs<'a>(&'a self, prefix: &'a str) -> Attempt<'a, Vec<String>> {

@@ -9,7 +9,7 @@ pub enum Error {
     /// The store is unreachable, overloaded or full. Retry later. A write may still take effect.
     #[error("{0}")]
     Unavailable(String),
-    /// The credentials are missing or wrong, or lack a permission. An operator has to act.
+    /// The credentials are missing or wrong, or do not have a required permission. An operator has to act.
     #[error("{0}")]
     Denied(String),
     /// The URI, key, size or configuration is wrong, or the bucket does not exist. Retrying does not help.

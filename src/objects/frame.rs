@@ -1,5 +1,5 @@
-//! The framing of backup objects and encrypted archives: compression, optional encryption, and a checksum that covers
-//! its name.
+//! Wraps the content of backup objects and encrypted archives in a *frame*, which adds compression, optional encryption
+//! and a checksum. The checksum also covers the object's name, so a renamed object is detected.
 //!
 //! # Contract
 //! | offset | bytes | content |

@@ -1,4 +1,4 @@
-//! The names that objects may have: those that mean the same in every store, and need no escaping.
+//! Validates the names (keys) of objects. A valid key means the same in every kind of store, and needs no escaping.
 
 use super::Error;
 

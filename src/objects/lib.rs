@@ -1,7 +1,7 @@
 //! Object stores: S3 and compatible servers, Google Cloud Storage, Azure Blob Storage, and directories.
 //!
 //! A [`BlobUri`] names a location, [`Stores::open`] returns the [`Store`] for it, and the store reads and writes whole
-//! objects. `docs/operate/object-storage.md` has the operator's side.
+//! objects. Backups and archives are built on this crate. `docs/operate/object-storage.md` explains the setup.
 //!
 //! # Contract
 //! - An object is written with one request, and appears whole or not at all. It is durable when `put` returns.

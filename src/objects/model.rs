@@ -44,7 +44,8 @@ pub enum Fault {
     Hang,
     /// It succeeds after this delay.
     Delay(Duration),
-    /// It fails with `Unavailable` at once, but a write takes effect after this delay, even if the caller has crashed.
+    /// It fails with `Unavailable` immediately, but a write takes effect after this delay, even if the caller has
+    /// crashed.
     /// With a delay of zero, only the response is lost.
     LandLate(Duration),
 }
@@ -230,7 +231,7 @@ async fn suffer(fault: Option<Fault>) -> Result<(), Error> {
         Some(Fault::Delay(delay)) => sleep(delay).await,
         Some(Fault::Hang) => std::future::pending().await,
         Some(Fault::Fail | Fault::LandLate(_)) => return Err(Error::Unavailable("simulated outage".to_string())),
-        Some(Fault::Deny) => return Err(Error::Denied("simulated lack of permission".to_string())),
+        Some(Fault::Deny) => return Err(Error::Denied("simulated denial of permission".to_string())),
     }
     Ok(())
 }

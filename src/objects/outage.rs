@@ -1,4 +1,7 @@
-//! Waiting for a store that is unavailable, for callers that have no later round in which to try again.
+//! Keeps retrying a call while an object store is unavailable.
+//!
+//! Calls are normally retried only briefly, because a background job tries again later anyway. An operation such as a
+//! restore has no later attempt, so it waits for the outage to end.
 
 use std::time::Duration;
 

@@ -8,10 +8,12 @@ use bristlecone_runtime::UnixNanos;
 use bristlecone_runtime::retry::RetryPolicy;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use super::backend::{Backend, DIRS_MAX};
+use super::backend::{Backend, DIRS_MAX, PAGE_OBJECTS, PAGE_OBJECTS_MAX};
 use super::{BlobUri, Error, OutageRetry, key};
 
 /// The size of the largest object that can be written or read.
@@ -19,13 +21,14 @@ pub const OBJECT_BYTES_MAX: u64 = 256 << 20;
 
 /// The most calls in flight to one URI and its children. Further calls wait.
 const CALLS_MAX: usize = 64;
-/// Timeout of a request without content, and of the wait for a turn.
+/// Timeout of a request that transfers no object. It also limits how long a call waits because of [`CALLS_MAX`].
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The slowest transfer that does not time out.
 const BYTES_PER_SECOND_MIN: u64 = 128 << 10;
 /// Timeout of a whole probe. An operator or an RPC is waiting for it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Bridges a dropped connection or a throttled request, but no outage. An attempt that has timed out is not retried.
+/// These retries cover a dropped connection or a throttled request, but not an outage. An attempt that has timed out is
+/// not retried.
 const RETRY: RetryPolicy =
     RetryPolicy::exponential("object_store", Duration::from_millis(200), Duration::from_millis(400))
         .with_attempts(3)
@@ -61,8 +64,8 @@ pub enum Operation {
 /// are separated by `/`. A key must not also be the directory of another key. A `dir` argument is empty for the whole
 /// store, and may end with `/`.
 ///
-/// Some servers list a directory `a/` before its siblings `a-1` and `a.x`, against the order of bytes. A listing that
-/// meets such names there fails, so use [`Store::list_dirs`] on a level where they can occur.
+/// Some servers list a directory `a/` before its siblings `a-1` and `a.x`, although it sorts after them. On those
+/// servers, [`Store::list`] fails if it finds such names. Use [`Store::list_dirs`] on a level where they can occur.
 #[derive(Debug, Clone)]
 pub struct Store {
     uri: BlobUri,
@@ -111,8 +114,8 @@ impl Store {
         }
     }
 
-    /// Makes the calls to this store and its children wait for the end of an outage, instead of retrying briefly. It
-    /// has no effect if they do so already, so the limit of the outermost caller applies.
+    /// Makes the calls to this store and its children wait for the end of an outage, instead of retrying briefly. If
+    /// the store already has an [`OutageRetry`], it is kept, so the time limit of the outermost caller applies.
     pub fn with_outage_retry(self, retry: OutageRetry) -> Self {
         Self {
             outage_retry: self.outage_retry.or_else(|| Some(Arc::new(retry))),
@@ -170,8 +173,8 @@ impl Store {
         Box::pin(async move { self.delete_path(&self.path(key)?).await })
     }
 
-    /// Lists the objects in `dir` and all directories below it, sorted by the bytes of their keys. `after` is a key
-    /// like those returned, so it includes `dir`; it need not exist. Returns fewer than `limit` objects only if there
+    /// Lists the objects in `dir` and all directories below it, sorted by the bytes of their keys. The listing starts
+    /// after the key `after`, which includes `dir` and need not exist. Returns fewer than `limit` objects only if there
     /// are no more. Objects whose names are not valid keys are skipped.
     ///
     /// # Errors
@@ -186,6 +189,7 @@ impl Store {
             let base = self.base();
             let prefix = self.prefix(dir)?;
             let mut after = after.map(|after| format!("{base}{after}"));
+
             let mut objects = Vec::new();
             while objects.len() < limit {
                 let wanted = (limit - objects.len()).min(self.backend.page_objects_max());
@@ -204,9 +208,27 @@ impl Store {
                     break;
                 }
             }
+
             objects.truncate(limit);
             Ok(objects)
         })
+    }
+
+    /// Like [`Store::list`], but returns all objects as a stream that fetches one page at a time.
+    ///
+    /// The first page is small, because many callers stop early. The pages then double in size, because a directory
+    /// store reads all its names for each page.
+    pub fn list_all(&self, dir: &str, after: Option<String>) -> BoxStream<'static, Result<Object, Error>> {
+        let first = NextPage {
+            store: self.clone(),
+            dir: dir.to_owned(),
+            after,
+            limit: PAGE_OBJECTS,
+        };
+        stream::try_unfold(Some(first), fetch_page)
+            .map_ok(|page| stream::iter(page).map(Ok))
+            .try_flatten()
+            .boxed()
     }
 
     /// Returns the sorted names, without `dir` or a `/`, of the directories directly in `dir` that hold objects.
@@ -226,6 +248,7 @@ impl Store {
                 }
                 Ok(names)
             };
+
             let mut names = self.call(Operation::List, &prefix, attempt).await?;
             names.retain(|name| key::is_valid(name));
             names.sort_unstable();
@@ -250,6 +273,7 @@ impl Store {
                     self.uri
                 ))
             };
+
             let steps = async {
                 // Listing comes first, because it has the clearest errors for a missing bucket or a wrong region.
                 self.list_page(&format!("{path}/"), None, 1).await?;
@@ -262,6 +286,7 @@ impl Store {
                 drop(self.delete_path(&path).await);
                 read
             };
+
             let outcome = timeout(PROBE_TIMEOUT, steps).await;
             outcome.unwrap_or_else(|_| Err(timed_out(PROBE_TIMEOUT).context(&format!("cannot reach {}", self.uri))))
         })
@@ -324,7 +349,7 @@ impl Store {
         .await
     }
 
-    /// Makes the attempts of one call, records its metrics, and says in its error what was tried.
+    /// Runs `attempt` with retries, records the metrics of the call, and adds the operation and the key to its error.
     async fn call<T, F>(&self, operation: Operation, path: &str, attempt: impl Fn() -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
@@ -341,12 +366,14 @@ impl Store {
                 .await
             }
         };
+
         let scheme = self.uri.scheme().as_str();
         let name = operation.label();
         let result = outcome.as_ref().map_or_else(Error::label, |_| "ok");
         metrics::counter!("object_store_requests", "scheme" => scheme, "operation" => name, "result" => result)
             .increment(1);
         metrics::histogram!("object_store_latency", "scheme" => scheme, "operation" => name).record(began.elapsed());
+
         outcome.map_err(|error| {
             let verb = operation.verb();
             error.context(&match path.strip_prefix(&self.base()).unwrap_or(path) {
@@ -394,6 +421,28 @@ impl Store {
         dir.strip_suffix('/').map_or(Ok(()), key::check)?;
         Ok(format!("{}{dir}", self.root))
     }
+}
+
+/// The position of [`Store::list_all`] in its listing.
+struct NextPage {
+    store: Store,
+    dir: String,
+    after: Option<String>,
+    limit: usize,
+}
+
+/// Fetches a page, and returns it with the position of the following page, if there may be one.
+async fn fetch_page(page: Option<NextPage>) -> Result<Option<(Vec<Object>, Option<NextPage>)>, Error> {
+    let Some(page) = page else { return Ok(None) };
+    let objects = page.store.list(&page.dir, page.after.as_deref(), page.limit).await?;
+
+    let last_of_full_page = objects.get(page.limit - 1);
+    let next = last_of_full_page.map(|last| NextPage {
+        after: Some(last.key.clone()),
+        limit: (2 * page.limit).min(PAGE_OBJECTS_MAX),
+        ..page
+    });
+    Ok(Some((objects, next)))
 }
 
 async fn within<T>(limit: Duration, attempt: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {

@@ -1,8 +1,8 @@
-//! The location of an object store.
+//! Parses and compares the URIs of object stores, such as `s3://BUCKET/PATH`.
 //!
 //! # Contract
 //! A URI is reduced to one canonical form when it is parsed, and both the allow-list and the client use only that form.
-//! It cannot hold a secret or an endpoint. Errors do not repeat the rejected text, because that might.
+//! A URI cannot hold a secret or an endpoint. Errors do not repeat a rejected URI, because it might contain a secret.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug, Display, Formatter};
@@ -97,10 +97,10 @@ impl BlobUri {
     /// # Errors
     /// The result is too long.
     pub fn relocated(&self, from: &Self, to: &Self) -> Result<Option<Self>, Error> {
-        let rest = self
-            .prefix
-            .strip_prefix(&from.prefix)
-            .filter(|_| self.has_same_bucket(from));
+        if !self.has_same_bucket(from) {
+            return Ok(None);
+        }
+        let rest = self.prefix.strip_prefix(&from.prefix);
         rest.map(|rest| to.join(rest).to_string().parse()).transpose()
     }
 
@@ -198,7 +198,7 @@ impl FromStr for BlobUri {
             ("file", "", _) if host.is_empty() => (Scheme::File, "", None),
             ("file", ..) => {
                 return Err(invalid(
-                    "a directory needs an absolute path, so three slashes: file:///PATH",
+                    "a directory needs an absolute path, so write three slashes: file:///PATH",
                 ));
             }
             ("az" | "azure" | "abfs" | "abfss", "", None) => (Scheme::Azure, host, None),
@@ -268,16 +268,17 @@ fn parse_url(text: &str) -> Result<Url, Error> {
     {
         return Err(invalid("the path contains '.' or '..'; write it in full"));
     }
-    let url = Url::parse(text)
-        .ok()
-        .filter(|_| text.contains("://"))
-        .ok_or_else(|| invalid(FORMS))?;
+    if !text.contains("://") {
+        return Err(invalid(FORMS));
+    }
+
+    let url = Url::parse(text).map_err(|_| invalid(FORMS))?;
     if url.password().is_some() {
         return Err(has_credentials());
     }
     if url.port().is_some() {
         return Err(invalid(&format!(
-            "it cannot name a server, which AWS_ENDPOINT_URL and the like do; {FORMS}"
+            "it cannot name a server (set that in an environment variable such as AWS_ENDPOINT_URL); {FORMS}"
         )));
     }
     Ok(url)

@@ -1,4 +1,4 @@
-//! Derives from a condition the statuses and times that its matches can have.
+//! Computes which statuses, start times and close times can satisfy a condition, so that a search can skip the others.
 
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 

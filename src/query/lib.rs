@@ -8,7 +8,7 @@
 //! restores the same filter even on a node whose view of the namespace's search attributes is stale.
 //!
 //! A missing attribute fails every positive test. Negative tests (`!=`, `NOT IN` and so on) negate the positive test,
-//! so they match executions that lack the attribute.
+//! so they match executions that do not have the attribute.
 
 mod attribute;
 mod bounds;
@@ -37,7 +37,7 @@ pub use attribute::{
 pub use bounds::{ALL_TIMES, Bounds, CLOSED_STATUSES, OPEN_STATUSES, Times, all_true, any_true, overlap};
 pub use evaluate::{index_value, system_values};
 pub use memory::parsing_bytes;
-pub use plan::{Access, INDEX_VERSION, Probe};
+pub use plan::{Access, INDEX_VERSION, INDEX_VERSION_MIN, IndexProbe, index_version_of};
 pub use resolve::{Check, Condition, GroupBy, Order, Sort};
 pub use rewrite::{routed_value, split_routed_value};
 pub use syntax::{Expr, Literal, Operator, OrderBy, Query, Test};
@@ -201,22 +201,24 @@ impl Filter {
     }
 
     /// Returns further plans for a list by close time, if the filter has an upper bound on the start time.
-    pub fn plans_by_duration(&self, index_version: u32) -> Vec<Vec<Access>> {
+    pub fn plans_by_duration(&self) -> Vec<Vec<Access>> {
         let is_by_close = self
             .order_by
             .first()
             .is_none_or(|sort| sort.attribute.name == "CloseTime");
         let bounds = Bounds::of(self.condition.as_ref());
-        if is_by_close && index_version >= 1 {
+        if is_by_close {
             plan::by_duration(&bounds).collect()
         } else {
             Vec::new()
         }
     }
 
-    /// Returns a plan for the first `ORDER BY` attribute. Every match is in some range under the value that it sorts
-    /// by, or in the range of [`Probe::Several`]. The ranges of all open or closed runs stand for the start time in an
-    /// order of times, for Running in the order of statuses, and otherwise for no value.
+    /// Returns a plan whose ranges are sorted by the first `ORDER BY` attribute. Each match appears in a range under
+    /// the value that it sorts by, or else in the range of [`IndexProbe::Several`].
+    ///
+    /// The plan may include the ranges of all open or all closed runs. When sorting by a time, their runs sort by start
+    /// time. When sorting by status, they count as Running. Otherwise, they count as having no value.
     pub fn plan_in_order(&self, index_version: u32) -> Option<Vec<Access>> {
         self.planner(index_version)?
             .in_order(self.condition.as_ref(), &self.order_by.first()?.attribute)
@@ -244,7 +246,7 @@ impl Filter {
     }
 
     /// Returns the lookups of all tests of the attribute `name`, including negated ones.
-    pub fn probes_of(&self, name: &str) -> Vec<Probe> {
+    pub fn probes_of(&self, name: &str) -> Vec<IndexProbe> {
         let mut probes = Vec::new();
         self.condition
             .iter()

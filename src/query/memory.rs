@@ -28,7 +28,7 @@ impl Filter {
             .map_or(0, |condition| sum(condition, &test_bytes))
     }
 
-    /// Estimates the peak memory, in bytes, that one shard's search needs for its copies of the filter and its plans.
+    /// Estimates the peak memory, in bytes, that each shard's search needs for its copies of the filter and its plans.
     pub fn search_bytes(&self) -> usize {
         let plans = self.plan_bytes();
         3 * self.bytes() + if plans > PLAN_BYTES_MAX { 0 } else { plans }
@@ -95,6 +95,7 @@ mod tests {
     use bristlecone_proto::temporal::api::enums::v1::IndexedValueType as Kind;
 
     use super::*;
+    use crate::INDEX_VERSION;
 
     fn parse(name: &str, kind: Kind, query: &str) -> Filter {
         Filter::parse(query, &BTreeMap::from([(name.to_owned(), kind.into())])).expect("a valid query")
@@ -108,7 +109,7 @@ mod tests {
             format!("T = '{}'", words.join("' OR T = '")),
         ] {
             let filter = parse("T", Kind::Text, &query);
-            let lookups = filter.plans(0).concat().len();
+            let lookups = filter.plans(INDEX_VERSION).concat().len();
             assert!((1_000..=16_000).contains(&lookups), "{lookups}");
             assert!(filter.search_bytes() >= lookups * LOOKUP_BYTES && filter.bytes() >= 1_000 * WORD_BYTES);
             assert!(parsing_bytes(&query) >= filter.bytes());
@@ -120,7 +121,7 @@ mod tests {
         let values: Vec<String> = (0..50_000).map(|number| format!("'{number:036}'")).collect();
         for (name, has_plan) in [("Customer".to_owned(), true), ("n".repeat(900), false)] {
             let filter = parse(&name, Kind::Keyword, &format!("{name} IN ({})", values.join(",")));
-            assert_eq!(!filter.plans(0).is_empty(), has_plan);
+            assert_eq!(!filter.plans(INDEX_VERSION).is_empty(), has_plan);
         }
     }
 }

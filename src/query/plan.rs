@@ -7,12 +7,12 @@
 //! | ExecutionStatus, also negated | the index of each status that can match; all open runs for Running |
 //! | StartTime | open runs, and those of each closed status, by start time |
 //! | CloseTime | closed runs, by close time |
-//! | ExecutionTime, RootWorkflowId, RootRunId | its index, and that of the attribute which it usually equals |
+//! | ExecutionTime, RootWorkflowId, RootRunId | its own index, plus the rows for StartTime, WorkflowId or RunId |
 //! | any other | by value, word (for Text), range or presence |
 //!
 //! An AND yields the plans of all its operands, the most promising first. An OR yields one plan, the union of the first
-//! plan of each operand. A NOT yields one only if it rules out a status. The NOTs of an AND together also yield one if
-//! they rule out workflow types or task queues.
+//! plan of each operand. A NOT yields a plan only if it rules out a status. If the NOTs within an AND rule out workflow
+//! types or task queues, they also yield a plan that scans all other types or queues.
 
 use std::collections::BTreeSet;
 
@@ -25,12 +25,13 @@ use super::bounds::{
 use super::resolve::{Check, Condition, Order};
 use super::value::Value;
 
-/// The version of the index rows that this binary writes. A cluster whose runs may lack some of them has a lower
-/// version, until it has built them.
-///
-/// Version 1 adds the attributes in `index_version_of`, the status Paused, and [`Probe::Several`].
+/// The version of the index rows that this binary writes. Raise it when you add an index, and list the index in
+/// [`index_version_of`]. An upgraded cluster keeps its lower version until it has built the index for all existing
+/// runs.
 pub const INDEX_VERSION: u32 = 1;
-/// The most values that a plan skips. Each costs a seek in every slot.
+/// The oldest version of the index rows that this binary can search. Plans assume that all of its indexes are complete.
+pub const INDEX_VERSION_MIN: u32 = 1;
+/// Maximum number of excluded values that a plan skips over. Each costs a seek in every slot.
 const EXCLUDED_VALUES_MAX: usize = 16;
 
 /// The durations, in seconds, at which [`by_duration`] divides short runs from long ones.
@@ -48,7 +49,7 @@ pub enum Access {
         /// The attribute's canonical name.
         name: String,
         /// The values to look up.
-        probe: Probe,
+        probe: IndexProbe,
     },
     /// Runs that closed within these times.
     Closed(Times),
@@ -60,13 +61,13 @@ impl Access {
     /// The plan that scans all runs.
     pub const ALL: [Self; 2] = [Self::Started(None, ALL_TIMES), Self::Closed(ALL_TIMES)];
 
-    /// Returns a guess at how many runs it finds, as a rank.
+    /// Estimates how many runs the range contains, as a rank. A lower rank means fewer runs.
     fn breadth(&self) -> u8 {
         match self {
             Self::Run(_) => 0,
             Self::Index {
                 name,
-                probe: Probe::Is(_) | Probe::Word(_),
+                probe: IndexProbe::Is(_) | IndexProbe::Word(_),
             } => match name.as_str() {
                 "WorkflowId" | "ParentWorkflowId" | "ParentRunId" | "RootWorkflowId" | "RootRunId" => 1,
                 "WorkflowType" | "TaskQueue" => 3,
@@ -74,7 +75,7 @@ impl Access {
                 _ => 2,
             },
             Self::Index {
-                probe: Probe::Except(_),
+                probe: IndexProbe::Except(_),
                 ..
             } => 6,
             Self::Index { .. } => 4,
@@ -85,7 +86,7 @@ impl Access {
 
 /// A lookup in one attribute's index.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Probe {
+pub enum IndexProbe {
     /// Exactly this value.
     Is(Value),
     /// One word of a Text value.
@@ -155,10 +156,9 @@ impl Planner {
                 let by_status = self.by_status(condition).filter(|plan| !plans.contains(plan));
                 plans.extend(by_status);
                 plans.extend(self.by_exclusion(all, "WorkflowType"));
-                plans.extend(
-                    self.by_exclusion(all, "TaskQueue")
-                        .filter(|_| condition.excludes_divisions()),
-                );
+                if condition.excludes_divisions() {
+                    plans.extend(self.by_exclusion(all, "TaskQueue"));
+                }
                 plans.sort_by_cached_key(|plan| plan.iter().map(Access::breadth).max());
                 plans
             }
@@ -190,27 +190,30 @@ impl Planner {
         match name {
             "CloseTime" | WAITING_FOR => return None,
             "StartTime" => return Some(by_start(ALL_TIMES)),
-            "ExecutionStatus" if self.index_version < 1 => return None,
             "ExecutionStatus" => return Some(statuses_of(condition).into_iter().map(of_status).collect()),
             _ => {}
         }
-        // A run sorts by its first value, which need not be the one that passes the check.
-        let may_narrow = is_system || (attribute.kind != Kind::KeywordList && self.index_version >= 1);
+
+        // A run with a list of values sorts by the first value, but may pass the check with another. So the check
+        // cannot narrow the scan of a list attribute.
+        let may_narrow = is_system || attribute.kind != Kind::KeywordList;
         let check = condition.and_then(|condition| required_check(condition, name));
         let narrowing = check.filter(|check| may_narrow && **check != Check::Present);
         if let Some(mut plan) = narrowing.and_then(|check| self.test(attribute, check)) {
             plan.extend((!is_system).then(|| Access::Index {
                 name: name.to_owned(),
-                probe: Probe::Several,
+                probe: IndexProbe::Several,
             }));
             return Some(plan);
         }
+
         let mut plan = self.test(attribute, &Check::Present)?;
         for access in &mut plan {
             if let Access::Index { probe, .. } = access {
-                *probe = Probe::Between(attribute.kind, None, None);
+                *probe = IndexProbe::Between(attribute.kind, None, None);
             }
         }
+
         let is_always_set = [
             "WorkflowId",
             "RunId",
@@ -230,13 +233,14 @@ impl Planner {
         Some(plan)
     }
 
-    /// Returns the plan that scans the statuses which can match, unless all of them can.
+    /// Returns a plan that scans only the statuses that can match, or `None` if every status can match.
     fn by_status(&self, condition: &Condition) -> Option<Vec<Access>> {
         let statuses = statuses_of(Some(condition));
-        let (open, closed): (Vec<Status>, Vec<Status>) = statuses.iter().partition(|it| OPEN_STATUSES.contains(it));
+        let (open, closed): (Vec<Status>, Vec<Status>) =
+            statuses.iter().partition(|status| OPEN_STATUSES.contains(status));
         let mut plan = match open.as_slice() {
             [] => Vec::new(),
-            [Status::Paused] if self.index_version >= 1 => vec![of_status(Status::Paused)],
+            [Status::Paused] => vec![of_status(Status::Paused)],
             _ => vec![Access::Started(None, ALL_TIMES)],
         };
         if closed == CLOSED_STATUSES {
@@ -247,14 +251,15 @@ impl Planner {
         (plan != Access::ALL).then_some(plan)
     }
 
-    /// Returns the plan that scans the values of `name` which none of `all` rules out. Every match must have a value.
+    /// Returns a plan that scans the index of `name`, except for the values that the conditions in `all` rule out. The
+    /// caller must ensure that every match has a value for `name`.
     fn by_exclusion(&self, all: &[Condition], name: &str) -> Option<Vec<Access>> {
         let excluded = |part: &Condition| {
             let Condition::Not(inner) = part else { return None };
             let Condition::Test(attribute, check) = &**inner else {
                 return None;
             };
-            texts(check).filter(|_| attribute.name == name)
+            if attribute.name == name { texts(check) } else { None }
         };
         let values: BTreeSet<String> = all
             .iter()
@@ -262,11 +267,12 @@ impl Planner {
             .flatten()
             .take(EXCLUDED_VALUES_MAX)
             .collect();
+
         let is_usable = !values.is_empty() && index_version_of(name)? <= self.index_version;
         is_usable.then(|| {
             vec![Access::Index {
                 name: name.to_owned(),
-                probe: Probe::Except(Vec::from_iter(values)),
+                probe: IndexProbe::Except(Vec::from_iter(values)),
             }]
         })
     }
@@ -284,7 +290,7 @@ impl Planner {
                     .collect(),
             )
         };
-        // The attribute's own index has only the runs in which it differs from the other.
+        // Some attributes usually equal another attribute, and are indexed only where they differ. Scan both.
         let with = |other: &str| {
             let other = Attribute {
                 name: other.to_owned(),
@@ -292,6 +298,7 @@ impl Planner {
             };
             Some([own()?, self.test(&other, check)?].concat())
         };
+
         match attribute.name.as_str() {
             "RunId" if *check == Check::Present => Some(vec![Access::Runs]),
             "RunId" => Some(texts(check)?.into_iter().map(Access::Run).collect()),
@@ -306,28 +313,26 @@ impl Planner {
 }
 
 impl Attribute {
-    /// Returns the lookups in the attribute's own index that find all of its values which pass `check`. Returns `None`
-    /// if there are none, or if that index is newer than `index_version`.
-    pub fn probes(&self, check: &Check, index_version: u32) -> Option<Vec<Probe>> {
-        index_version_of(&self.name)
-            .filter(|needed| *needed <= index_version)
-            .and_then(|_| probes(self.kind, check))
+    /// Returns the lookups in the attribute's own index that find all values which pass `check`. Returns `None` if the
+    /// index cannot serve the check, or is newer than `index_version`.
+    pub fn probes(&self, check: &Check, index_version: u32) -> Option<Vec<IndexProbe>> {
+        if index_version_of(&self.name)? > index_version {
+            return None;
+        }
+        probes(self.kind, check)
     }
 }
 
-/// Returns the version that added the attribute's own index, or `None` if it has none.
-fn index_version_of(name: &str) -> Option<u32> {
+/// Returns the index version that added the attribute's own index, or `None` if the attribute has no such index.
+pub fn index_version_of(name: &str) -> Option<u32> {
     match name {
         "RunId" | "StartTime" | "CloseTime" | "ExecutionStatus" => None,
-        "TaskQueue" | "ExecutionTime" | "ParentRunId" | "RootRunId" => Some(1),
-        "TemporalPriorityKey" | "TemporalFairnessKey" => Some(1),
-        "HistoryLength" | "ExecutionDuration" | "StateTransitionCount" | "HistorySizeBytes" => Some(1),
-        _ => Some(0),
+        _ => Some(INDEX_VERSION_MIN),
     }
 }
 
 /// Appends the lookups of all tests of the attribute `name`.
-pub(super) fn probes_of(condition: &Condition, name: &str, found: &mut Vec<Probe>) {
+pub(super) fn probes_of(condition: &Condition, name: &str, found: &mut Vec<IndexProbe>) {
     match condition {
         Condition::And(parts) | Condition::Or(parts) => parts.iter().for_each(|part| probes_of(part, name, found)),
         Condition::Not(inner) => probes_of(inner, name, found),
@@ -340,11 +345,12 @@ pub(super) fn probes_of(condition: &Condition, name: &str, found: &mut Vec<Probe
 
 /// Returns plans that skip most runs which closed after the latest start time in `bounds`.
 ///
-/// A run that closed more than `2 * short` after that time has either executed for longer than `short`, or began to
-/// execute more than `short` after that time, and thus later than it started. Both have rows in an index.
+/// Consider a matching run that closed more than `2 * short` after that time. Either it executed for longer than
+/// `short`, and the index of ExecutionDuration finds it. Or its execution was delayed until more than `short` after
+/// that time, and the index of ExecutionTime finds it. So the scan of closed runs can end at `2 * short`.
 pub(super) fn by_duration(bounds: &Bounds) -> impl Iterator<Item = Vec<Access>> {
     let (_, latest) = bounds.start;
-    // The range of Running has the paused runs too.
+    // The range for Running contains all open runs, including the paused runs.
     let open = if bounds.allows(&[Status::Running]) {
         Status::Running
     } else {
@@ -382,12 +388,12 @@ fn of_status(status: Status) -> Access {
         Status::Running => Access::Started(None, ALL_TIMES),
         status => Access::Index {
             name: "ExecutionStatus".into(),
-            probe: Probe::Is(Value::Status(status)),
+            probe: IndexProbe::Is(Value::Status(status)),
         },
     }
 }
 
-/// Returns a check of the attribute `name` that every match passes. It prefers one that limits the values.
+/// Returns a check of the attribute `name` that every match must pass. Prefers a check of the value to `IS NOT NULL`.
 fn required_check<'a>(condition: &'a Condition, name: &str) -> Option<&'a Check> {
     match condition {
         Condition::And(all) => all
@@ -411,7 +417,7 @@ fn texts(check: &Check) -> Option<Vec<String>> {
     }
 }
 
-fn probes(kind: Kind, check: &Check) -> Option<Vec<Probe>> {
+fn probes(kind: Kind, check: &Check) -> Option<Vec<IndexProbe>> {
     let between = |from: Option<&Value>, to: Option<&Value>| {
         // The index is unusable if either bound has no stored form.
         let known = |end: Option<&Value>| end.map_or(Some(None), |value| stored_form(kind, value).map(Some));
@@ -419,8 +425,9 @@ fn probes(kind: Kind, check: &Check) -> Option<Vec<Probe>> {
     };
     let equal = |value: &Value| match stored_form(kind, value)? {
         zero @ Value::Double(0.0) => Some(range(kind, Some(zero.clone()), Some(zero))),
-        value => Some(Probe::Is(value)),
+        value => Some(IndexProbe::Is(value)),
     };
+
     match check {
         Check::Matches(_) => None,
         Check::Equal(value) => Some(vec![equal(value)?]),
@@ -428,15 +435,15 @@ fn probes(kind: Kind, check: &Check) -> Option<Vec<Probe>> {
         Check::Order(Order::Less | Order::LessEqual, value) => between(None, Some(value)),
         Check::Order(Order::Greater | Order::GreaterEqual, value) => between(Some(value), None),
         Check::Between(from, to) => between(Some(from), Some(to)),
-        Check::StartsWith(prefix) => Some(vec![Probe::StartsWith(prefix.clone())]),
+        Check::StartsWith(prefix) => Some(vec![IndexProbe::StartsWith(prefix.clone())]),
         // A Text value without words has no index rows.
-        Check::Present => (kind != Kind::Text).then(|| vec![Probe::Present]),
+        Check::Present => (kind != Kind::Text).then(|| vec![IndexProbe::Present]),
     }
 }
 
 /// Returns a probe for an inclusive range. -0.0 equals 0.0, but has a separate index key that sorts just before the key
 /// of 0.0. A bound of zero is therefore widened to include both keys.
-fn range(kind: Kind, from: Option<Value>, to: Option<Value>) -> Probe {
+fn range(kind: Kind, from: Option<Value>, to: Option<Value>) -> IndexProbe {
     let with_zero = |zero| {
         move |value| {
             if value == Value::Double(0.0) {
@@ -446,7 +453,7 @@ fn range(kind: Kind, from: Option<Value>, to: Option<Value>) -> Probe {
             }
         }
     };
-    Probe::Between(kind, from.map(with_zero(-0.0)), to.map(with_zero(0.0)))
+    IndexProbe::Between(kind, from.map(with_zero(-0.0)), to.map(with_zero(0.0)))
 }
 
 /// Converts a value to its stored form for an attribute of type `kind`. Returns `None` if it has no such form.

@@ -83,7 +83,7 @@ pub enum GroupBy {
     Stuck,
 }
 
-/// One `ORDER BY` key. Executions that lack the attribute come last.
+/// One `ORDER BY` key. Executions without the attribute come last.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sort {
     /// The attribute to sort by.
@@ -129,7 +129,7 @@ pub(super) fn resolve(query: &Query, names: &Names<'_>, now: Option<i64>) -> Res
         condition,
         group_by,
         order_by,
-        now: now.filter(|_| resolver.mentions_now),
+        now: if resolver.mentions_now { now } else { None },
     })
 }
 
@@ -348,7 +348,10 @@ fn merge_adjacent(parts: Vec<Condition>, negated: bool) -> Vec<Condition> {
     let mut parts = parts.into_iter();
     let merge = |length: usize| {
         let first = parts.next()?;
-        let Some((attribute, values)) = first.as_list(negated).filter(|_| length > 1) else {
+        if length <= 1 {
+            return Some(first);
+        }
+        let Some((attribute, values)) = first.as_list(negated) else {
             return Some(first);
         };
         let mut values = values.to_vec();

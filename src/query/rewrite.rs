@@ -1,4 +1,5 @@
-//! Rewrites a filter with facts that only its sender has, before it goes to a shard.
+//! Rewrites a filter before it is sent to the shards, to add facts that they do not know, such as which task queues
+//! have no workers.
 
 use bristlecone_proto::record::Visibility;
 

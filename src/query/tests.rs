@@ -258,7 +258,8 @@ fn errors_use_temporal_messages() {
     let cases = [
         (
             "WorkflowId = pending",
-            "operation is not supported: column name on the right side of comparison expression (did you forget to quote \"pending\"?)",
+            "operation is not supported: column name on the right side of comparison expression \
+             (did you forget to quote \"pending\"?)",
         ),
         (
             "Nothing = 'x'",
@@ -271,11 +272,13 @@ fn errors_use_temporal_messages() {
         ),
         (
             "WorkflowId = 'x' AND",
-            "malformed SQL query: syntax error at position 48 (20 characters into the query: expected the name of an attribute)",
+            "malformed SQL query: syntax error at position 48 \
+             (20 characters into the query: expected the name of an attribute)",
         ),
         (
             "WorkflowId = 'x' foo",
-            "malformed SQL query: syntax error at position 48 near 'foo' (20 characters into the query: expected AND, OR, GROUP BY, ORDER BY or the end)",
+            "malformed SQL query: syntax error at position 48 near 'foo' \
+             (20 characters into the query: expected AND, OR, GROUP BY, ORDER BY or the end)",
         ),
         (
             "WorkflowId = 'x",
@@ -315,7 +318,8 @@ fn errors_use_temporal_messages() {
         ),
         (
             "-- Amount = 1",
-            "malformed SQL query: syntax error at position 41 (13 characters into the query: expected the name of an attribute)",
+            "malformed SQL query: syntax error at position 41 \
+             (13 characters into the query: expected the name of an attribute)",
         ),
         (
             "Amount = 1 /*",
@@ -381,7 +385,8 @@ fn errors_use_temporal_messages() {
         ),
         (
             "order by Amount by",
-            "malformed SQL query: syntax error at position 40 near 'by' (18 characters into the query: expected the end)",
+            "malformed SQL query: syntax error at position 40 near 'by' \
+             (18 characters into the query: expected the end)",
         ),
         (
             "'x' = WorkflowId",
@@ -393,7 +398,8 @@ fn errors_use_temporal_messages() {
         ),
         (
             "WorkflowId = 'x' ; drop",
-            "malformed SQL query: syntax error at position 51 near 'drop' (23 characters into the query: expected the end)",
+            "malformed SQL query: syntax error at position 51 near 'drop' \
+             (23 characters into the query: expected the end)",
         ),
     ];
     for (query, error) in cases {
@@ -564,7 +570,7 @@ fn parses_group_by_status() {
 fn is(name: &str, value: &str) -> Access {
     Access::Index {
         name: name.into(),
-        probe: Probe::Is(Value::Text(value.into())),
+        probe: IndexProbe::Is(Value::Text(value.into())),
     }
 }
 
@@ -584,7 +590,7 @@ fn every_plan_covers_all_matches() {
             vec![Access::Started(None, ALL_TIMES)],
             vec![Access::Index {
                 name: "WorkflowType".into(),
-                probe: Probe::Except(vec!["w".into(), "x".into()])
+                probe: IndexProbe::Except(vec!["w".into(), "x".into()])
             }],
         ]
     );
@@ -601,7 +607,7 @@ fn every_plan_covers_all_matches() {
     let amount = |from, to| {
         vec![Access::Index {
             name: "Amount".into(),
-            probe: Probe::Between(Kind::Int, from, to),
+            probe: IndexProbe::Between(Kind::Int, from, to),
         }]
     };
     assert_eq!(plans("Amount > 3"), [amount(Some(Value::Int(3)), None)]);
@@ -617,11 +623,10 @@ fn every_plan_covers_all_matches() {
 
 #[test]
 fn an_incomplete_index_is_in_no_plan() {
-    let filter = parse("TaskQueue = 'q' AND ExecutionStatus = 'Paused' ORDER BY HistoryLength").expect("valid");
-    assert_eq!(
-        (filter.plans(0), filter.plan_in_order(0)),
-        (vec![vec![Access::Started(None, ALL_TIMES)]], None)
-    );
+    let filter = parse("TaskQueue = 'q' ORDER BY HistoryLength").expect("valid");
+    let before_the_index = |name| index_version_of(name).expect("indexed") - 1;
+    assert!(filter.plans(before_the_index("TaskQueue")).is_empty());
+    assert_eq!(filter.plan_in_order(before_the_index("HistoryLength")), None);
 }
 
 #[test]

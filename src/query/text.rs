@@ -10,7 +10,7 @@
 
 use std::ops::RangeInclusive;
 
-use super::plan::Probe;
+use super::plan::IndexProbe;
 
 /// Combining diacritics. After a letter they are dropped and do not end the token.
 const MARKS: RangeInclusive<char> = '\u{300}'..='\u{331}';
@@ -92,7 +92,7 @@ impl TextQuery {
 
     /// Returns index lookups that together find every matching value. Each of the first `letters` letters of a token
     /// gets separate lookups for its spellings. A single range covers all spellings of the rest of the token.
-    pub(super) fn probes(&self, letters: usize) -> Vec<Probe> {
+    pub(super) fn probes(&self, letters: usize) -> Vec<IndexProbe> {
         // A match contains every token of a term. The longest one is likely to be the rarest.
         let longest = self
             .terms
@@ -140,19 +140,19 @@ fn fold(c: char) -> char {
 /// - the token itself;
 /// - words whose first difference from the token is a letter with a diacritic;
 /// - the token's prefixes, because a combining mark ends an index word.
-fn probes(token: &str, letters: usize) -> Vec<Probe> {
+fn probes(token: &str, letters: usize) -> Vec<IndexProbe> {
     let mut probes = Vec::new();
     for (count, (at, letter)) in token.char_indices().enumerate() {
         let prefix = token.get(..at).unwrap_or_default();
         if count == letters {
-            probes.push(Probe::Words {
+            probes.push(IndexProbe::Words {
                 first: prefix.to_owned(),
                 last: prefix.to_owned(),
             });
             return probes;
         }
         if prefix.ends_with(char::is_alphabetic) {
-            probes.push(Probe::Word(prefix.to_owned()));
+            probes.push(IndexProbe::Word(prefix.to_owned()));
         }
         let variants = FOLDS
             .iter()
@@ -165,7 +165,7 @@ fn probes(token: &str, letters: usize) -> Vec<Probe> {
         let blocks = [variants.get(..split), variants.get(split..)];
         for block in blocks.into_iter().flatten() {
             if let (Some(first), Some(last)) = (block.chars().next(), block.chars().next_back()) {
-                probes.push(Probe::Words {
+                probes.push(IndexProbe::Words {
                     first: format!("{prefix}{first}"),
                     last: format!("{prefix}{last}"),
                 });
@@ -173,13 +173,13 @@ fn probes(token: &str, letters: usize) -> Vec<Probe> {
         }
         if letter == 'i' {
             let dotted = format!("{prefix}i{DOT_ABOVE}");
-            probes.push(Probe::Words {
+            probes.push(IndexProbe::Words {
                 first: dotted.clone(),
                 last: dotted,
             });
         }
     }
-    probes.push(Probe::Word(token.to_owned()));
+    probes.push(IndexProbe::Word(token.to_owned()));
     probes
 }
 
@@ -239,9 +239,11 @@ mod tests {
         fn probes_find_every_value_that_contains_the_token(value in "[aAiİeéÉẹçsſΣσςµøж1 _\u{301}\u{307}]{0,12}|[aié\u{301}]{20,40}") {
             let words = words(&value);
             for token in tokens(&value) {
-                let finds = |probe: &Probe| words.iter().any(|word| match probe {
-                    Probe::Word(wanted) => word == wanted,
-                    Probe::Words { first, last } => word >= first && (word <= last || word.starts_with(last.as_str())),
+                let finds = |probe: &IndexProbe| words.iter().any(|word| match probe {
+                    IndexProbe::Word(wanted) => word == wanted,
+                    IndexProbe::Words { first, last } => {
+                        word >= first && (word <= last || word.starts_with(last.as_str()))
+                    }
                     _ => false,
                 });
                 for letters in [4, 24] {

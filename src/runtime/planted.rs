@@ -1,25 +1,55 @@
-//! Deliberate bugs that the simulation plants to prove that its invariants detect them.
+//! Deliberate bugs that tests switch on, or *plant*, to prove that they would detect such a mistake.
+//!
+//! The faulty branch of each bug is in the server's code, behind [`planted!`](crate::planted!). The simulation plants a
+//! [`Bug`] in its whole process. A unit test plants a [`UnitBug`] in one thread, with
+//! [`must_detect!`](crate::must_detect).
 //!
 //! # Contract
-//! Only a build in which this crate has `debug_assertions` contains the faulty branches. No cargo feature turns
-//! that on, so a release cannot get them by being built together with the simulation. Each bug imitates a realistic
-//! mistake at its place.
+//! Only a build in which this crate has `debug_assertions` contains the faulty branches. No cargo feature turns that
+//! on, so a release cannot get them by being built together with the simulation. A bug is planted only by a function
+//! call, never by a flag or an environment variable of the server. Each bug imitates a realistic mistake at its place.
 
+use std::cell::Cell;
 use std::sync::OnceLock;
 
 /// Whether this crate has debug assertions. The quick build turns them on for it, but not for the largest crates, which
 /// therefore use this constant for their own checks.
 pub const IS_TEST_BUILD: bool = cfg!(debug_assertions);
 
-/// Returns whether the named [`Bug`] is planted. In a release build this is the constant `false`.
+/// Returns whether the named [`Bug`] or [`UnitBug`] is planted. In a release build this is the constant `false`.
 #[macro_export]
 macro_rules! planted {
     ($bug:ident) => {
-        $crate::planted::IS_TEST_BUILD && $crate::planted::current() == Some($crate::planted::Bug::$bug)
+        $crate::planted::IS_TEST_BUILD && $crate::planted::names::$bug.is_planted()
     };
 }
 
+/// Adds a test which runs the test function `$test` once with each of these [`UnitBug`]s planted, and requires it to
+/// fail every time. Put it below that function.
+#[macro_export]
+macro_rules! must_detect {
+    ($test:ident, $($bug:ident),+) => {
+        mod $test {
+            #[test]
+            fn fails_with_a_planted_bug() {
+                $($crate::planted::UnitBug::$bug.assert_detected_by(super::$test);)+
+            }
+        }
+    };
+}
+
+/// Both kinds of bug in one namespace, for `planted!`.
+#[doc(hidden)]
+pub mod names {
+    pub use super::Bug::*;
+    pub use super::UnitBug::*;
+}
+
 static PLANTED: OnceLock<Bug> = OnceLock::new();
+
+thread_local! {
+    static PLANTED_IN_THREAD: Cell<Option<UnitBug>> = const { Cell::new(None) };
+}
 
 /// Plants `bug` for the whole process.
 ///
@@ -28,7 +58,7 @@ static PLANTED: OnceLock<Bug> = OnceLock::new();
 pub fn plant(bug: Bug) {
     assert!(
         IS_TEST_BUILD && PLANTED.set(bug).is_ok(),
-        "a debug build can plant one bug, and others none"
+        "cannot plant the bug: this is not a debug build, or another bug is already planted"
     );
 }
 
@@ -40,7 +70,7 @@ pub fn current() -> Option<Bug> {
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// A bug that can be planted.
+        /// A bug that the simulation must detect.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Bug {
             $($(#[$doc])* $name,)*
@@ -54,6 +84,12 @@ macro_rules! bugs {
 }
 
 impl Bug {
+    /// Returns whether this bug is planted.
+    #[inline]
+    pub fn is_planted(self) -> bool {
+        current() == Some(self)
+    }
+
     /// Returns the name used on the simulator's command line.
     pub fn name(self) -> String {
         format!("{self:?}")
@@ -284,4 +320,81 @@ bugs! {
     SealIgnored,
     /// An export copies runs whose workflow tasks are still running, and so leaves their buffered events behind.
     ExportedUnsettled,
+    /// A node is removed although a shard has no quorum without it.
+    RemovalBreaksShardQuorum,
+    /// A cutover completes without waiting until every shard knows that the namespace is sealed.
+    CutoverNotFenced,
+    /// An export copies the open runs without waiting until every shard has stopped writing.
+    ExportNotFenced,
+    /// A cluster resumes although it finds that another cluster has taken over at the same time.
+    RivalSuccessorIgnored,
+}
+
+/// A bug that a unit test must detect. Each one disables a sync or a safety check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnitBug {
+    /// The log's directory is not synced after a segment file is created.
+    SegmentNameNotSynced,
+    /// Recovery uses the log's last batch without syncing it.
+    RecoveredBatchNotSynced,
+    /// The file of a freed log segment is overwritten while it is being read.
+    SegmentReusedDuringRead,
+    /// A node starts although it has lost the rows of a group whose entries it has acknowledged.
+    LostRowsIgnored,
+    /// The removal of a replica does not record which entries the replica had acknowledged.
+    TombstoneNotWritten,
+    /// A replica that was added again votes for a candidate that is missing entries which it once acknowledged.
+    TombstoneIgnored,
+    /// A suspended replica acknowledges entries.
+    SuspendedReplicaAcknowledges,
+    /// The child of a split gets a log before its rows are durable.
+    SplitChildNotFlushed,
+    /// A snapshot is installed before all of its files have arrived.
+    PartialSnapshotInstalled,
+    /// A group gets slots that another group on the same node holds.
+    OverlappingSlotsAccepted,
+    /// The log purges entries that the backup has not stored yet.
+    EntriesPurgedBeforeBackup,
+    /// Pruning deletes a restore point that is being read.
+    LeasedPointPruned,
+    /// Pruning deletes the base of a restore point that it keeps.
+    NeededBasePruned,
+    /// Two nodes are removed at the same time, although each removal counted on the other node for the quorum.
+    ConflictingRemovalsAccepted,
+    /// A namespace is removed although it is not deleted.
+    LiveNamespaceRemoved,
+    /// A move still drops its voter after another failure has made the quorum depend on that voter.
+    NeededVoterDropped,
+    /// A group changes to a set of voters of which no majority is ready.
+    VotersWithoutReadyMajority,
+    /// A node deletes its replica because a deposed leader does not list it.
+    ReplicaDeletedOnStaleReport,
+    /// The data directory is not synced after a file in it, such as the node's identity, is replaced.
+    ReplacedFileNotSynced,
+    /// A minority of a standby's nodes can be promoted.
+    PromotionWithoutMajority,
+}
+
+impl UnitBug {
+    /// Returns whether this bug is planted in the current thread.
+    #[inline]
+    pub fn is_planted(self) -> bool {
+        PLANTED_IN_THREAD.get() == Some(self)
+    }
+
+    /// Runs `test` in a new thread in which this bug is planted, so tests that run in parallel are not affected. Does
+    /// nothing in a build that has no faulty branches.
+    ///
+    /// # Panics
+    /// If the test passes.
+    pub fn assert_detected_by(self, test: fn()) {
+        if !IS_TEST_BUILD {
+            return;
+        }
+        let running = std::thread::spawn(move || {
+            PLANTED_IN_THREAD.set(Some(self));
+            test();
+        });
+        assert!(running.join().is_err(), "the test passes although {self:?} is planted");
+    }
 }

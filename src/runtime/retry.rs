@@ -1,4 +1,7 @@
-//! When to retry, and how long to pause first.
+//! Decides whether to retry a failed operation, and how long to pause first.
+//!
+//! Each kind of operation has a constant [`RetryPolicy`]. [`RetryPolicy::begin`] returns the [`Retries`] of one
+//! operation, which counts its failures. This is for the node's own work, and unrelated to Temporal's retry policies.
 //!
 //! # Contract
 //! Pauses double up to a maximum. Jitter shortens each by up to a fifth, so that callers that have failed together do
@@ -140,6 +143,11 @@ impl Retries {
         self.began = Instant::now();
     }
 
+    /// Returns the longest that the next pause can be, without recording a failure.
+    pub fn longest_next_pause(&self) -> Duration {
+        self.policy.longest_pause_after(self.failures.saturating_add(1))
+    }
+
     /// Returns what remains of the policy's time limit.
     pub fn time_left(&self) -> Duration {
         self.policy.time_max.saturating_sub(self.began.elapsed())
@@ -207,5 +215,23 @@ mod tests {
                 .len(),
             3
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reset_restarts_the_pauses_and_the_limits_but_keeps_the_deadline() {
+        let policy = POLICY.with_attempts(3).with_time_limit(10 * SECOND);
+        let mut retries = policy.begin().until(Instant::now() + 60 * SECOND);
+        retries.pause().await;
+        retries.pause().await;
+        assert!(!retries.has_next());
+
+        retries.reset();
+        assert!(retries.has_next());
+        assert_eq!(retries.time_left(), 10 * SECOND);
+        assert!(retries.next_pause() <= SECOND);
+
+        sleep(60 * SECOND).await;
+        retries.reset();
+        assert!(!retries.has_next());
     }
 }

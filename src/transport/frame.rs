@@ -327,7 +327,7 @@ mod tests {
         let mut buffer = BytesMut::new();
         for frame in frames {
             append(&mut buffer, frame.kind, frame.call, |buffer| {
-                buffer.put_slice(&frame.payload)
+                buffer.put_slice(&frame.payload);
             });
         }
         buffer

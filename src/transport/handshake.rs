@@ -1,5 +1,8 @@
 //! The handshake, in which two nodes identify themselves and decide whether to talk.
 //!
+//! It runs on every new connection to the internal port. The *dialler* is the node that opened the connection, and the
+//! *acceptor* is the node that listens.
+//!
 //! # Contract
 //! The first frame in each direction is a `node.Hello`, and the dialler sends first. Each side validates the other's
 //! Hello. To reject a dialler, the acceptor puts the reason in its Hello and closes the connection.
@@ -46,8 +49,8 @@ pub(super) const RESOLVE_WAIT: Duration = Duration::from_secs(1);
 pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(1);
 /// Timeout for the other side's Hello.
 pub(super) const HELLO_TIME_MAX: Duration = Duration::from_secs(1);
-/// The size of a padded Hello, which exceeds a jumbo frame. With a wrong MTU, a connection would otherwise open, and
-/// hang at its first large message.
+/// The size of a padded Hello. It exceeds a jumbo frame, so that a link with a wrong MTU fails in the handshake.
+/// Otherwise the connection would open, and then hang at its first large message.
 const PADDED_BYTES: usize = 9_100;
 
 /// Size limit of each string in a Hello: cluster id, version, address and rejection message.
@@ -84,7 +87,7 @@ pub trait Policy: Debug + Send + Sync + 'static {
         None
     }
 
-    /// Reports that a member of a cluster that this node is not in expected the given node at this address.
+    /// Reports that a member of another cluster dialled this address and expected to find the given node here.
     fn expected_here(&self, _node_id: u64, _cluster_id: &str) {}
 }
 
@@ -125,9 +128,9 @@ pub(super) struct Connection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Path {
     Direct,
-    /// It passes through a relay.
+    /// The connection passes through a relay.
     Relayed,
-    /// The acceptor is to relay it to this node.
+    /// The dialler asks the acceptor to relay the connection to the node with this id.
     RelayTo(u64),
 }
 
@@ -149,7 +152,8 @@ pub(super) enum Expected<'a> {
 }
 
 impl Expected<'_> {
-    /// Returns advice for when the listener does not speak this protocol. Only a seed is typed in by an operator.
+    /// Returns advice for when the listener does not speak this protocol. Only a seed gets advice, because its address
+    /// is the only one that an operator types in.
     fn port_hint(self) -> &'static str {
         match self {
             Self::Node(_) => "",
@@ -266,12 +270,14 @@ pub(super) async fn initiate(
             TlsError::Rejected(rejection) => Refused::other(rejection.to_string()).into(),
             TlsError::TimedOut | TlsError::Io(_) => unreachable(address, format!("{error}{}", wanted.port_hint())),
         })?;
+
     let (mut reader, mut writer) = split_stream(stream);
     let me = context.policy.identity();
     let expected_node_id = match wanted {
         Expected::Node(peer_state) => peer_state.node_id,
         Expected::AnyNode => 0,
     };
+
     let hello = with_timeout(HELLO_TIME_MAX, async {
         if me.node_id != 0 {
             context.history.publish(&me).await?;
@@ -292,6 +298,7 @@ pub(super) async fn initiate(
     })
     .await
     .map_err(|error| unreachable(address, format!("handshake failed: {error}{}", wanted.port_hint())))?;
+
     proof.check(&hello, Side::Acceptor).map_err(Refused::other)?;
     if hello.refusal() == Refusal::TlsRequired {
         context.rejections.log(address, Refusal::TlsRequired, &hello.refused);
@@ -306,6 +313,7 @@ pub(super) async fn initiate(
         };
         return Err(Refused::new(code, hello.refused).into());
     }
+
     let attachment = match (validate(&me, &*context.policy, &hello), wanted) {
         (Err(refused), _) => Err(refused),
         (Ok(_), Expected::AnyNode) => Ok(None),
@@ -322,6 +330,7 @@ pub(super) async fn initiate(
         }
         (Ok(_), Expected::Node(peer_state)) => context.history.accept(&me, &hello, peer_state).map(Some),
     }?;
+
     Ok(connection(
         reader,
         writer,
@@ -364,6 +373,7 @@ pub(super) async fn accept(
         TlsError::Rejected(rejection) => NotServed::Rejected(Refusal::Unspecified, rejection.to_string()),
         TlsError::TimedOut | TlsError::Io(_) => NotServed::Ignored,
     })?;
+
     let (mut reader, mut writer) = split_stream(stream);
     let hello = match with_timeout(HELLO_TIME_MAX, receive(&mut reader)).await {
         Err(ConnectionError::Frame(FrameError::Magic(tls::HANDSHAKE_RECORD))) => {
@@ -379,12 +389,14 @@ pub(super) async fn accept(
         refuse_anonymously(&mut writer, Refusal::Unspecified, &message).await;
         return Err(NotServed::Rejected(Refusal::Unspecified, message));
     }
+
     let me = context.policy.identity();
     let is_same_node = (&hello.cluster_id, hello.node_id) == (&me.cluster_id, me.node_id);
     let is_own_copy = is_same_node && me.node_id != 0 && hello.boot != me.boot && !proof.is_token();
     if is_own_copy {
         context.history.saw_own_copy();
     }
+
     let verdict = accept_dialler(peers, &me, &hello, &proof).await;
     let mut answer = Hello {
         expected_node_id: hello.node_id,
@@ -406,6 +418,7 @@ pub(super) async fn accept(
         answer.saw_exit = verdict.as_ref().is_ok_and(|accepted| accepted.saw_exit);
     }
     let sent = with_timeout(HELLO_TIME_MAX, send(&mut writer, &answer)).await;
+
     let refused = match verdict {
         Ok(_) if hello.probe => return Err(NotServed::Ignored),
         Ok(AcceptedDialler { lane, attachment, .. }) => {
@@ -415,6 +428,7 @@ pub(super) async fn accept(
         Err(refused) => refused,
     };
     writer.close().await;
+
     let is_copy = is_own_copy || matches!(refused.code, Refusal::OlderCopy | Refusal::Superseded | Refusal::Fork);
     // A dialler that expected another node is not logged here, because addresses are often stale while nodes join or
     // move. The dialler itself logs a warning if the problem persists.
@@ -424,6 +438,7 @@ pub(super) async fn accept(
     if !is_copy && (hello.probe || is_misaddressed || is_itself || refused.code == Refusal::NotYet) {
         return Err(NotServed::Ignored);
     }
+
     let reason = if is_own_copy {
         "REFUSAL_RUNNING"
     } else {
@@ -431,6 +446,7 @@ pub(super) async fn accept(
     };
     let reason = reason.trim_start_matches("REFUSAL_").to_ascii_lowercase();
     metrics::counter!("peer_handshakes_refused", "reason" => reason).increment(1);
+
     let at = if hello.address.is_empty() {
         String::new()
     } else {
@@ -488,6 +504,7 @@ async fn accept_dialler(
     if hello.expected_node_id != 0 && !hello.cluster_id.is_empty() && hello.cluster_id != me.cluster_id {
         policy.expected_here(hello.expected_node_id, &hello.cluster_id);
     }
+
     let access = validate(me, &**policy, hello)?;
     if hello.expected_node_id != 0 && hello.expected_node_id != me.node_id {
         let found = if me.node_id == 0 {
@@ -500,12 +517,14 @@ async fn accept_dialler(
             "expected node {expected} at this address, but it is {found}"
         )));
     }
+
     let lane = if hello.probe {
         Some(Lane::Calls)
     } else {
         Lane::from_number(hello.lane)
     };
     let lane = lane.ok_or_else(|| Refused::other(format!("unknown lane {}", hello.lane)))?;
+
     let is_restricted = access == Access::Restricted || proof.is_token();
     if hello.relay_to != 0 && (is_restricted || relays.address_of(hello.relay_to).is_none()) {
         return Err(Refused::new(
@@ -520,6 +539,7 @@ async fn accept_dialler(
             saw_exit: false,
         });
     }
+
     let peer_state = peers
         .peer_state(hello.node_id)
         .map_err(|error| Refused::other(error.to_string()))?;
@@ -531,6 +551,7 @@ async fn accept_dialler(
             saw_exit: peer_state.has_exited(),
         });
     }
+
     let published = with_timeout(HELLO_TIME_MAX, history.publish(me)).await;
     published.map_err(|error| Refused::other(format!("node {} cannot write its log: {error}", me.node_id)))?;
     Ok(AcceptedDialler {
@@ -549,6 +570,7 @@ pub(super) fn validate(me: &Identity, policy: &dyn Policy, hello: &Hello) -> Res
             hello.protocol
         )));
     }
+
     let joined = |cluster_id: &str, node_id| !cluster_id.is_empty() && node_id != 0;
     if !joined(&me.cluster_id, me.node_id) || !joined(&hello.cluster_id, hello.node_id) {
         return Ok(Access::Restricted);
@@ -576,6 +598,7 @@ pub(super) fn validate(me: &Identity, policy: &dyn Policy, hello: &Hello) -> Res
         );
         return Err(Refused::new(Refusal::Removed, message));
     }
+
     let levels = FeatureLevels {
         min: hello.feature_level_min,
         max: hello.feature_level_max,
@@ -620,6 +643,7 @@ pub(super) async fn send(writer: &mut FrameWriter, hello: &Hello) -> Result<(), 
 pub(super) async fn receive(reader: &mut FrameReader) -> Result<Hello, ConnectionError> {
     let frame = reader.next().await?;
     let hello = Hello::decode(frame.payload).map_err(|error| ConnectionError::InvalidHello(error.to_string()))?;
+
     // These strings end up in logs and rejection messages.
     let is_valid = |text: &str| text.len() <= STRING_BYTES_MAX && !text.contains(char::is_control);
     if !is_valid(&hello.cluster_id)
@@ -631,6 +655,7 @@ pub(super) async fn receive(reader: &mut FrameReader) -> Result<Hello, Connectio
             "a string is too long or contains control characters".into(),
         ));
     }
+
     let is_current = hello
         .runs
         .last()

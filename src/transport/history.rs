@@ -1,11 +1,13 @@
 //! The run history of this node and its peers, used to reject a process that runs on a copied data directory.
 //!
-//! `runs.rs` defines runs and ticks.
+//! Two processes with one node id could vote twice, and an old copy has forgotten entries that the node acknowledged.
+//! The handshake therefore compares histories. Here a *run* is one process of a node, not a workflow run, and its
+//! *ticks* count the seconds that it has been running (see `runs.rs`).
 //!
 //! # Contract
 //! - A run, and each of its ticks, is durable before any peer learns of it, so a crash never looks like a copy.
-//! - A run is stored only just before its first handshake with a peer. The list of runs is bounded, so this matters:
-//!   a start that is rejected, or that reaches no peer, cannot evict the runs that peers know.
+//! - A run is stored only just before its first handshake with a peer. The list of runs is bounded, so otherwise
+//!   repeated starts that are rejected, or that reach no peer, could push out the runs that the peers know.
 //! - A peer's run is written to the log before anything that the peer sends. So the run is already durable when the
 //!   first vote or entry from that peer becomes durable.
 //! - A rejected handshake changes no state.
@@ -139,14 +141,12 @@ impl History {
     pub(super) fn set_phase(&self, phase: Phase) {
         let mut state = self.state.lock();
         state.phase = phase;
-        state.grace_until = Some(
-            Instant::now()
-                + if state.has_seen_own_copy {
-                    GRACE_WITH_COPIES
-                } else {
-                    GRACE
-                },
-        );
+        let grace = if state.has_seen_own_copy {
+            GRACE_WITH_COPIES
+        } else {
+            GRACE
+        };
+        state.grace_until = Some(Instant::now() + grace);
     }
 
     /// Reads the history from `log`, and persists it there from now on. `registered` is this node's address in the
@@ -173,6 +173,7 @@ impl History {
             is_moving,
         };
         state.earlier = slots.into_iter().skip(1).filter_map(|(run, _)| run).collect();
+
         for group in log
             .groups()
             .into_iter()
@@ -195,6 +196,7 @@ impl History {
             );
         }
         drop(state);
+
         drop(self.log.set((log.clone(), slot)));
         if !is_moving {
             self.settle();
@@ -228,6 +230,7 @@ impl History {
         if log.state(ADDRESSES).vote.as_deref() == Some(state.addresses.current.as_bytes()) {
             return;
         }
+
         state.save_peers(log);
         if let Some(former) = &state.addresses.former {
             log.save_committed(ADDRESSES, former.clone().into());
@@ -252,6 +255,7 @@ impl History {
             }
             state.ticks + 1
         };
+
         self.save_run(me, ticks).await?;
         let mut state = self.state.lock();
         state.ticks = ticks;
@@ -306,6 +310,7 @@ impl History {
     ) -> Result<Attachment, Refused> {
         let mut state = self.state.lock();
         state.validate(me, hello, peer_state, self.uptime())?;
+
         state.merge(&hello.peers);
         if let Some(current) = hello.runs.last() {
             let known = state.peers.entry(hello.node_id).or_default();
@@ -338,6 +343,7 @@ impl History {
         if state.disputed(&report.peers).is_some() {
             return false;
         }
+
         let run = NodeRun {
             incarnation: process.incarnation,
             boot: process.boot,
@@ -353,9 +359,10 @@ impl History {
 
     /// Records that another process with this node's id has made contact.
     pub(super) fn saw_own_copy(&self) {
-        let (mut state, now) = (self.state.lock(), Instant::now());
-        if !std::mem::replace(&mut state.has_seen_own_copy, true) && state.grace_until.is_some_and(|until| now < until)
-        {
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        let is_first_copy = !std::mem::replace(&mut state.has_seen_own_copy, true);
+        if is_first_copy && state.grace_until.is_some_and(|until| now < until) {
             state.grace_until = Some(now + GRACE_WITH_COPIES);
         }
     }
@@ -382,11 +389,13 @@ impl State {
         if planted!(CopyAccepted) {
             return Ok(());
         }
+
         let node_id = hello.node_id;
         let here = me.node_id;
         if !NODE_IDS.contains(&node_id) {
             return Err(Refused::other(format!("{node_id} is not a valid node id")));
         }
+
         let known_here = hello.peers.iter().find(|peer| peer.node_id == here);
         let knows_other_me = known_here.is_some_and(|known| runs::continues(&known.runs, &self.own_runs(me)).is_err());
         match (self.validate_sender(hello, peer_state, uptime), knows_other_me) {
@@ -401,6 +410,7 @@ impl State {
                 return Err(Refused::new(Refusal::Fork, why));
             }
         }
+
         match self.disputed(&hello.peers) {
             Some(third) => Err(Refused::new(
                 Refusal::Fork,
@@ -426,6 +436,7 @@ impl State {
         } else {
             hello.runs.as_slice()
         };
+
         let was_at = if known.address.is_empty() {
             peer_state.address()
         } else {
@@ -444,6 +455,7 @@ impl State {
             true => Err(Conflict::OlderCopy),
             false => runs::continues(&known.runs, presented),
         };
+
         let (code, why) = match continues {
             Err(Conflict::OlderCopy) => (
                 Refusal::OlderCopy,
@@ -471,16 +483,16 @@ impl State {
 
     /// Returns a node for which `theirs` describes a different copy than the one this node knows.
     fn disputed(&self, theirs: &[NodeRuns]) -> Option<u64> {
+        if planted!(CopyAccepted) {
+            return None;
+        }
+
         let differs = |peer: &&NodeRuns| {
             self.peers
                 .get(&peer.node_id)
                 .is_some_and(|known| !runs::agree(&known.runs, &peer.runs))
         };
-        theirs
-            .iter()
-            .find(differs)
-            .map(|peer| peer.node_id)
-            .filter(|_| !planted!(CopyAccepted))
+        theirs.iter().find(differs).map(|peer| peer.node_id)
     }
 
     /// Raises the tick counts of known runs to those in `theirs`. Unknown runs are ignored, because a new run is

@@ -92,17 +92,17 @@ pub(super) struct Link {
 
 #[derive(Debug)]
 struct Calls {
-    gate: Gate,
+    link_state: LinkState,
     waiting: HashMap<u64, oneshot::Sender<Result<Bytes, PeerError>>>,
     long_polls: LongPolls,
 }
 
 /// Whether a link accepts messages, and the error that they fail with if it does not.
 #[derive(Debug)]
-enum Gate {
+enum LinkState {
     Open,
-    /// Backing off.
-    Until(Instant, PeerError),
+    /// Messages fail until this time, after which the link may dial again.
+    BackingOff(Instant, PeerError),
     Ended(PeerError),
 }
 
@@ -117,7 +117,7 @@ impl Link {
         };
         let send_queue = SendQueue::new(lane.limits(), coalescing);
         let calls = Calls {
-            gate: Gate::Open,
+            link_state: LinkState::Open,
             waiting: HashMap::new(),
             long_polls: LongPolls::default(),
         };
@@ -145,7 +145,9 @@ impl Link {
             let (mut call, answer) = queued?;
             match timeout_at(deadline, answer).await {
                 Ok(Ok(answer)) => {
-                    if let Some(queued_at) = queued_at.filter(|_| answer.is_ok()) {
+                    if answer.is_ok()
+                        && let Some(queued_at) = queued_at
+                    {
                         call.link.peer_state.record_round_trip(queued_at.elapsed());
                     }
                     answer
@@ -176,8 +178,8 @@ impl Link {
     /// Ends the backoff, so that the next message dials immediately. Used when the peer may have returned or moved.
     pub(super) fn reset_backoff(&self) {
         let mut calls = self.calls.lock();
-        if let Gate::Until(..) = calls.gate {
-            calls.gate = Gate::Open;
+        if let LinkState::BackingOff(..) = calls.link_state {
+            calls.link_state = LinkState::Open;
         }
     }
 
@@ -261,7 +263,7 @@ impl Link {
                     let peer = self.peer_state.node_id;
                     tracing::debug!(peer, lane = ?self.lane, "outbound connection closed: {error}");
                     let was_stable = connected.elapsed() >= STABLE_AFTER
-                        || matches!(error, ConnectionError::Superseded(_) | ConnectionError::Withdrawn);
+                        || matches!(error, ConnectionError::Superseded(_) | ConnectionError::Revoked);
                     failures = if was_stable { 0 } else { failures + 1 };
                     PeerError::NotSent(error.to_string())
                 }
@@ -289,11 +291,11 @@ impl Link {
                     error
                 }
             };
-            let gate = match failures {
-                0 => Gate::Open,
-                _ => Gate::Until(start + REDIAL.longest_pause_after(failures), error.clone()),
+            let link_state = match failures {
+                0 => LinkState::Open,
+                _ => LinkState::BackingOff(start + REDIAL.longest_pause_after(failures), error.clone()),
             };
-            self.fail_all(&error, gate);
+            self.fail_all(&error, link_state);
         }
     }
 
@@ -347,11 +349,11 @@ impl Link {
             error = self.read_responses(&mut reader) => error,
             error = writer.drain(&self.send_queue, PING_AFTER) => error,
             why = self.peer_state.superseded(process, Some(&peer.address)) => ConnectionError::Superseded(why),
-            error = proof.withdrawn() => error,
+            error = proof.revoked() => error,
             Some(()) = OptionFuture::from(rerouted) => ConnectionError::Rerouted,
             () = self.peer_state.path_fails_after(Instant::now()) => ConnectionError::PathFailed,
         };
-        if matches!(error, ConnectionError::Withdrawn | ConnectionError::Rerouted) && self.lane == Lane::Calls {
+        if matches!(error, ConnectionError::Revoked | ConnectionError::Rerouted) && self.lane == Lane::Calls {
             let finish = async {
                 writer.flush().await?;
                 writer.close().await;
@@ -388,9 +390,9 @@ impl Link {
     }
 
     /// Fails queued messages with `unsent`, and messages already handed to a connection with [`PeerError::Lost`].
-    fn fail_all(&self, unsent: &PeerError, gate: Gate) {
+    fn fail_all(&self, unsent: &PeerError, link_state: LinkState) {
         let mut calls = self.calls.lock();
-        calls.gate = gate;
+        calls.link_state = link_state;
         let (first_unsent, queued) = self.send_queue.clear();
         for (number, waiting) in calls.waiting.drain() {
             let error = match unsent {
@@ -415,14 +417,14 @@ impl Link {
 impl Calls {
     /// Checks that the link accepts messages, reopening it if the backoff has elapsed.
     fn check_open(&mut self) -> Result<(), PeerError> {
-        match &self.gate {
-            Gate::Open => Ok(()),
-            Gate::Until(until, error) if Instant::now() < *until => Err(error.clone()),
-            Gate::Until(..) => {
-                self.gate = Gate::Open;
+        match &self.link_state {
+            LinkState::Open => Ok(()),
+            LinkState::BackingOff(until, error) if Instant::now() < *until => Err(error.clone()),
+            LinkState::BackingOff(..) => {
+                self.link_state = LinkState::Open;
                 Ok(())
             }
-            Gate::Ended(error) => Err(error.clone()),
+            LinkState::Ended(error) => Err(error.clone()),
         }
     }
 }
@@ -442,7 +444,7 @@ fn is_periodic(payload: &Payload) -> bool {
 struct Call {
     link: Arc<Link>,
     number: u64,
-    /// Whether dropping the call withdraws it from the queue, or sends a Cancel frame.
+    /// Whether dropping the call removes it from the queue, or sends a Cancel frame.
     cancels: bool,
     long_poll: Option<LongPoll>,
 }
@@ -454,7 +456,7 @@ impl Call {
         if calls.waiting.remove(&self.number).is_none() {
             return true;
         }
-        if self.link.send_queue.withdraw(self.number) {
+        if self.link.send_queue.cancel(self.number) {
             return false;
         }
         if self.cancels
@@ -486,6 +488,6 @@ struct CloseOnDrop(Arc<Link>);
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         let error = PeerError::Unreachable("the peer was removed, or this node is stopping".into());
-        self.0.fail_all(&error, Gate::Ended(error.clone()));
+        self.0.fail_all(&error, LinkState::Ended(error.clone()));
     }
 }

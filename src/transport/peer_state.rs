@@ -65,12 +65,12 @@ pub(super) enum Route {
     Relay(u64),
 }
 
-/// The peer's own account of its condition, from its latest clock reading.
+/// The peer's own account of its condition, from its latest heartbeat.
 #[derive(Debug)]
 struct Announcement {
     at: Instant,
     unconnected: Vec<u64>,
-    is_withdrawn: bool,
+    declines_queues: bool,
     is_disk_hung: bool,
 }
 
@@ -321,18 +321,18 @@ impl PeerState {
         self.route(Lane::Calls) == Route::Direct && self.inbound.get(Lane::Calls).is_direct.load(Ordering::Relaxed)
     }
 
-    pub(super) fn record_announcement(&self, reading: &Heartbeat) {
+    pub(super) fn record_announcement(&self, heartbeat: &Heartbeat) {
         let Heartbeat {
-            is_withdrawn,
+            declines_queues,
             is_disk_hung,
             ..
-        } = *reading;
+        } = *heartbeat;
         let at = Instant::now();
-        let unconnected = reading.unconnected.clone();
+        let unconnected = heartbeat.unconnected.clone();
         *self.announcement.lock() = Some(Announcement {
             at,
             unconnected,
-            is_withdrawn,
+            declines_queues,
             is_disk_hung,
         });
     }
@@ -340,21 +340,24 @@ impl PeerState {
     /// Returns whether the peer has lately announced a direct connection to `node`.
     pub(super) fn is_connected_to(&self, node: u64) -> bool {
         let announcement = self.announcement.lock();
-        announcement
-            .as_ref()
-            .is_some_and(|it| it.at.elapsed() < ANNOUNCEMENT_TTL && !it.unconnected.contains(&node))
+        announcement.as_ref().is_some_and(|announced| {
+            announced.at.elapsed() < ANNOUNCEMENT_TTL && !announced.unconnected.contains(&node)
+        })
     }
 
-    /// Returns whether the peer has withdrawn, or has not lately announced the opposite.
-    pub(super) fn is_withdrawn(&self) -> bool {
+    /// Returns whether the peer declines to broker task queues, or has sent no recent heartbeat.
+    pub(super) fn declines_queues(&self) -> bool {
         self.announcement
             .lock()
             .as_ref()
-            .is_none_or(|it| it.is_withdrawn || it.at.elapsed() >= ANNOUNCEMENT_TTL)
+            .is_none_or(|announced| announced.declines_queues || announced.at.elapsed() >= ANNOUNCEMENT_TTL)
     }
 
     pub(super) fn is_disk_hung(&self) -> bool {
-        self.announcement.lock().as_ref().is_some_and(|it| it.is_disk_hung)
+        self.announcement
+            .lock()
+            .as_ref()
+            .is_some_and(|announced| announced.is_disk_hung)
     }
 
     /// Records the announced phase, and returns whether it changed.

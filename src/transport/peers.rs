@@ -1,5 +1,8 @@
 //! Sends requests, notices and Raft messages to peers by node id, and tracks their liveness.
 //!
+//! A *request* gets a response, and a *notice* does not. Each message travels on a [`Lane`], which is a separate
+//! connection for one class of traffic.
+//!
 //! # Contract
 //! A message is queued when the function is called, not when its future is first polled, and messages on one lane to
 //! one peer are sent in that order. Nothing is retried. Dropping the future of a request cancels it: its queue slot is
@@ -46,7 +49,7 @@ const RECENT_WINDOW: Duration = Duration::from_secs(1);
 /// A peer that has been silent for this long is presumed down, on a LAN.
 pub const DOWN_AFTER: Duration = Duration::from_secs(2);
 
-/// A peer that cannot be reached is dialled again, and that attempt fails, within this time.
+/// While a peer is unreachable, a new dial fails at least this often.
 const REDIAL_WINDOW: Duration = Duration::from_secs(4);
 
 /// Capacity of the channel of connection events.
@@ -199,7 +202,8 @@ impl Peers {
         )
     }
 
-    /// Returns the distance to a node. It is measured between nodes of which one leads a group of the other.
+    /// Returns the round-trip time to a node. It is measured only if one of the two nodes leads a Raft group in which
+    /// the other has a replica.
     pub fn round_trip_to(&self, node_id: u64) -> RoundTrip {
         self.peers
             .read()
@@ -208,7 +212,7 @@ impl Peers {
             .unwrap_or_default()
     }
 
-    /// Returns the distance to the farthest node.
+    /// Returns the round-trip time to the farthest node.
     pub fn longest_round_trip(&self) -> RoundTrip {
         self.peers
             .read()
@@ -240,12 +244,12 @@ impl Peers {
             && self.connection_failure(node_id).is_some()
     }
 
-    /// Returns the member through which this node reaches another, because it cannot connect directly.
+    /// Returns the member that relays this node's connections to `node_id`, if the direct link does not work.
     pub fn relay_to(&self, node_id: u64) -> Option<u64> {
         self.peers.read().get(&node_id)?.peer_state.relay()
     }
 
-    /// Returns whether this node has an outbound connection to another that passes through no relay.
+    /// Returns whether this node has an outbound connection to `node_id` that does not pass through a relay.
     pub fn has_direct_connection(&self, node_id: u64) -> bool {
         self.peers
             .read()
@@ -253,7 +257,7 @@ impl Peers {
             .is_some_and(|peer| peer.peer_state.route(Lane::Calls) == Route::Direct)
     }
 
-    /// Returns whether there are such connections in both directions.
+    /// Returns whether this node and `node_id` have direct connections in both directions.
     pub fn is_linked(&self, node_id: u64) -> bool {
         self.peers
             .read()
@@ -261,22 +265,23 @@ impl Peers {
             .is_some_and(|peer| peer.peer_state.is_linked())
     }
 
-    /// Records what a node's clock reading says about its connections and its condition.
-    pub fn record_announcement(&self, node_id: u64, reading: &Heartbeat) {
+    /// Records what a node's heartbeat says about its connections and its condition.
+    pub fn record_announcement(&self, node_id: u64, heartbeat: &Heartbeat) {
         if let Some(peer) = self.peers.read().get(&node_id) {
-            peer.peer_state.record_announcement(reading);
+            peer.peer_state.record_announcement(heartbeat);
         }
     }
 
-    /// Returns whether a node should get no task queues: it says so, or has said nothing for four seconds.
-    pub fn is_withdrawn(&self, node_id: u64) -> bool {
+    /// Returns whether a node should not broker task queues, because it has declined them or has sent no heartbeat for
+    /// four seconds.
+    pub fn declines_queues(&self, node_id: u64) -> bool {
         self.peers
             .read()
             .get(&node_id)
-            .is_none_or(|peer| peer.peer_state.is_withdrawn())
+            .is_none_or(|peer| peer.peer_state.declines_queues())
     }
 
-    /// Returns whether a node has last announced that its disk hangs.
+    /// Returns whether a node's latest heartbeat said that its disk hangs.
     pub fn is_disk_hung(&self, node_id: u64) -> bool {
         self.peers
             .read()
@@ -328,6 +333,7 @@ impl Peers {
         // Set the timeout before the request is measured, so that its encoded size cannot grow later. The value is
         // replaced by the remaining time when the request is sent.
         request.timeout_ms = timeout_ms;
+
         let span = traces::peer::call(to, &mut request);
         let item = Item::new(Kind::Request, Payload::Request(Box::new(request), deadline));
         let response = self
@@ -426,6 +432,7 @@ impl Peers {
         if let Some(peer) = self.peers.read().get(&node_id) {
             return Ok(peer.clone());
         }
+
         let mut peers = self.peers.write();
         if peers.len() >= PEERS_MAX && !peers.contains_key(&node_id) {
             return Err(PeerError::Busy("the limit on known peers is reached"));
@@ -487,6 +494,7 @@ async fn call_once(
     let number = send_queue.offer(Item::new(Kind::Request, payload)?)?;
     let dialled = handshake::dial(context, address, Expected::AnyNode, Lane::Calls, Path::Direct).await;
     let mut connection = dialled.map_err(|failure| failure.error)?;
+
     *sent = true;
     let response = tokio::select! {
         biased;
@@ -494,6 +502,7 @@ async fn call_once(
         error = connection.writer.drain(&send_queue, PING_AFTER) => Err(error),
     };
     connection.writer.close().await;
+
     let lost = |error: ConnectionError| PeerError::Lost(format!("{address}: {error}"));
     match response.map_err(lost)? {
         Frame {

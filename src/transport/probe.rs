@@ -1,5 +1,8 @@
-//! Probes and ticks. A process sends probes to check whether it runs on a copy of a data directory. It reports its
-//! ticks (see `runs.rs`) so that its peers can detect copies of its own directory.
+//! The messages that detect copies of a data directory (see `history.rs`).
+//!
+//! A starting process sends *probes* to ask its peers whether it is running on a copy. A running process reports its
+//! *ticks*, a count of the seconds that it has run, so that its peers can later recognize an older copy of its
+//! directory.
 //!
 //! # Contract
 //! A probe is a handshake that only reports whether the dialler would be accepted. Neither side accepts a process or

@@ -6,9 +6,12 @@
 //! # Contract
 //! - The dialler shakes hands with the relay, and names the target. The relay connects to the target's address, and
 //!   from then on only copies bytes. The two ends then perform their usual handshake, with TLS from end to end.
-//! - Only a member can ask, and only for a member to which the relay has a direct connection. So a path has one relay.
-//! - A dialler asks only the members that have lately announced such a connection, so a dead node causes no attempts.
-//! - A relayed connection probes the direct link, and ends once that has worked for a while.
+//! - Only a member can ask for a relay, and only to a member to which the relay has a direct connection. A path
+//!   therefore never has more than one relay.
+//! - A dialler asks only the members that have recently announced a direct connection to the target. No attempts are
+//!   made for a target that is down.
+//! - While a connection is relayed, the dialler keeps testing the direct link. It closes the relayed connection once
+//!   the direct link has worked for a while.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,8 +40,8 @@ const RELAYED_MAX: usize = 512;
 /// How many relays one dial tries.
 const ATTEMPTS_MAX: usize = 2;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The consecutive probes after which a direct link is used again. The number doubles each time that the link then
-/// fails within [`RELAPSE_TIME`], so that a flapping link does not keep interrupting calls.
+/// How many consecutive probes must succeed before a direct link is used again. The number doubles whenever the link
+/// fails again within [`RELAPSE_TIME`], so that a flapping link does not keep interrupting calls.
 const PROBES_MIN: u32 = 3;
 const PROBES_MAX: u32 = 24;
 const RELAPSE_TIME: Duration = Duration::from_secs(60);
@@ -72,9 +75,8 @@ impl Relays {
     /// Returns the address of `target` if this node can relay another connection to it.
     pub(super) fn address_of(&self, target: u64) -> Option<Arc<str>> {
         let target = self.peers.lock().get(&target).cloned()?;
-        target
-            .address()
-            .filter(|_| target.route(Lane::Calls) == Route::Direct && self.permits.available_permits() > 0)
+        let can_relay = target.route(Lane::Calls) == Route::Direct && self.permits.available_permits() > 0;
+        if can_relay { target.address() } else { None }
     }
 
     /// Returns the members that can relay to `target`, the best first.
@@ -82,12 +84,14 @@ impl Relays {
         if !self.is_enabled.load(Ordering::Relaxed) || planted!(NothingRelayed) {
             return Vec::new();
         }
+
         let can_relay = |relay: &&Arc<PeerState>| {
             relay.node_id != target && relay.route(Lane::Calls) == Route::Direct && relay.is_connected_to(target)
         };
         let mut candidates: Vec<_> = self.peers.lock().values().filter(can_relay).cloned().collect();
+
         candidates.sort_by_cached_key(|relay| {
-            let is_last_resort = relay.is_withdrawn() || relay.stop_phase() != StopPhase::Running;
+            let is_last_resort = relay.declines_queues() || relay.stop_phase() != StopPhase::Running;
             // Different pairs of nodes prefer different relays.
             let spread = crc32c::crc32c(&[me, target, relay.node_id].map(u64::to_le_bytes).concat());
             (is_last_resort, !relay.round_trip().is_lan(), spread)
@@ -101,6 +105,7 @@ impl Probation {
     pub(super) async fn direct_link_works(&mut self, context: &Context, target: u64, address: &Arc<str>) {
         let relapse = self.restored.filter(|(at, _)| at.elapsed() < RELAPSE_TIME);
         let needed = relapse.map_or(PROBES_MIN, |(_, probes)| PROBES_MAX.min(2 * probes));
+
         let mut answered = 0;
         while answered < needed {
             sleep(PROBE_INTERVAL).await;
@@ -131,7 +136,8 @@ pub(super) async fn dial(
             let path = Path::RelayTo(target.node_id);
             let began = Instant::now();
             let outer = handshake::dial(context, &relay_address, Expected::Node(relay), lane, path).await;
-            // This node must not count a link towards its majority over which nothing can be relayed.
+            // The link to the relay is broken too. Record that, so that this node does not count the relay when it
+            // checks whether it is connected to a majority.
             if matches!(
                 outer,
                 Err(DialError {
@@ -141,10 +147,12 @@ pub(super) async fn dial(
             ) {
                 relay.record_path_failure(began);
             }
+
             let outer = outer?;
             let stream = join_stream(outer.reader, outer.writer);
             handshake::initiate(context, stream, address, Expected::Node(target), lane, Path::Relayed).await
         };
+
         match connect.await {
             Ok(connection) => return Some((connection, Route::Relay(relay.node_id))),
             Err(failure) => {
@@ -157,7 +165,8 @@ pub(super) async fn dial(
     None
 }
 
-/// Connects a dialler to `target`, and copies bytes until either closes. They notice each other's silence.
+/// Connects a dialler to `target`, and copies bytes until either end closes. The relay needs no idle timeout, because
+/// each end detects when the other is silent.
 pub(super) async fn serve(context: &Context, dialler: Box<dyn ByteStream>, target: u64) -> Option<()> {
     let address = context.relays.address_of(target)?;
     let _permit = context.relays.permits.try_acquire().ok()?;
@@ -169,11 +178,12 @@ pub(super) async fn serve(context: &Context, dialler: Box<dyn ByteStream>, targe
         .next()
         .await?;
     metrics::counter!("peer_connections_relayed").increment(1);
+
     let (from_dialler, to_dialler) = tokio::io::split(dialler);
     let (from_target, to_target) = tokio::io::split(stream);
     let outward = Box::pin(copy(from_dialler, to_target));
     let inward = Box::pin(copy(from_target, to_dialler));
-    // An end that closes its half still reads the last responses.
+    // An end that has stopped writing still reads the last responses, so let the other direction finish.
     match futures::future::select(outward, inward).await {
         futures::future::Either::Left(((), inward)) => timeout(CLOSE_TIMEOUT, inward).await.ok(),
         futures::future::Either::Right(((), outward)) => timeout(CLOSE_TIMEOUT, outward).await.ok(),
@@ -181,7 +191,7 @@ pub(super) async fn serve(context: &Context, dialler: Box<dyn ByteStream>, targe
 }
 
 async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
-    // An error ends the connection just as its closing does, and the two ends report it.
+    // An error is treated like a normal close. The two ends report the broken connection.
     drop(tokio::io::copy(&mut from, &mut to).await);
     drop(timeout(CLOSE_TIMEOUT, to.shutdown()).await);
 }

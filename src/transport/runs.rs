@@ -53,7 +53,7 @@ pub(super) fn outran(one: &[NodeRun], other: &[NodeRun]) -> bool {
         .any(|run| ended.iter().any(|ended| is_same(run, ended) && run.ticks > ended.ticks))
 }
 
-/// Returns whether `other` lacks a run of `one` within the range of incarnations that `other` covers.
+/// Returns whether `other` is missing a run of `one` within the range of incarnations that `other` covers.
 fn missing(one: &[NodeRun], other: &[NodeRun]) -> bool {
     let (Some(first), Some(last)) = (other.first(), other.last()) else {
         return false;

@@ -5,14 +5,15 @@
 //! is dequeued, so a cancelled call costs nothing and a request carries its actual remaining time. There can be many
 //! producers but only one consumer.
 //!
-//! A frame that is not urgent may *linger*, so that it shares the next write. It never delays another frame.
+//! A frame that is not urgent may *linger*: it waits briefly, so that it can share a write with later frames. It never
+//! delays another frame.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bristlecone_base::memory::{Budget, Charge, Priority, Tenant};
-use bristlecone_proto::Message;
+use bristlecone_base::memory::{Budget, Charge, Tenant};
 use bristlecone_proto::node::{Notice, Request, Response, notice};
+use bristlecone_proto::{Message, Priority};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -156,7 +157,7 @@ pub(super) struct SendQueue {
 struct Queue {
     /// Sequence number of the first item.
     first: u64,
-    /// `None` marks a withdrawn item.
+    /// `None` marks a canceled item.
     items: VecDeque<Option<Item>>,
     frames: usize,
     bytes: usize,
@@ -195,7 +196,7 @@ impl SendQueue {
     pub(super) fn offer(&self, item: Item) -> Result<u64, PeerError> {
         let mut queue = self.queue.lock();
         let fits = queue.frames == 0 || queue.bytes + item.bytes <= self.limits.queued_bytes_max;
-        // A withdrawn item leaves an empty slot in the queue, so limit the number of slots as well as of frames.
+        // A canceled item leaves an empty slot in the queue, so limit the number of slots as well as of frames.
         let places = queue.frames < self.limits.queued_frames_max
             && queue.items.len() < self.limits.queued_frames_max.saturating_mul(2);
         if !(fits && places) {
@@ -225,7 +226,7 @@ impl SendQueue {
     }
 
     /// Removes a queued frame. Returns `false` if the writer has already taken it.
-    pub(super) fn withdraw(&self, number: u64) -> bool {
+    pub(super) fn cancel(&self, number: u64) -> bool {
         let mut queue = self.queue.lock();
         let Some(place) = number.checked_sub(queue.first) else {
             return false;
@@ -271,7 +272,7 @@ impl SendQueue {
                 Coalescing::None => return,
                 Coalescing::Yield => {
                     tokio::task::yield_now().await;
-                    // The frames may have been withdrawn meanwhile. An empty write would postpone the next ping.
+                    // The frames may have been canceled meanwhile. An empty write would postpone the next ping.
                     if self.queue.lock().frames > 0 {
                         return;
                     }
@@ -326,7 +327,11 @@ impl Queue {
         let number = self.first + self.items.len() as u64;
         self.frames += 1;
         self.bytes += item.bytes;
-        let own = item.lingers_until.filter(|_| self.bytes < LINGERING_BYTES_MAX);
+        let own = if self.bytes < LINGERING_BYTES_MAX {
+            item.lingers_until
+        } else {
+            None
+        };
         self.lingers_until = if self.frames == 1 {
             own
         } else {

@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::listen::{FileBudget, Pool, State, Usage};
-use bristlecone_base::memory::{self, CallMemory, LARGE_BYTES, Priority};
+use bristlecone_base::memory::{self, CallMemory, LARGE_BYTES};
 use bristlecone_base::time_slice::{Queue, TimeSlice};
-use bristlecone_proto::Message;
 use bristlecone_proto::node::{Notice, Refusal, Request, Response, notice, request};
+use bristlecone_proto::{Message, Priority};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::{AbortHandle, Abortable, BoxFuture};
@@ -135,7 +135,7 @@ async fn serve_connection(
             biased;
             _ = Box::pin(relay::serve(context, join_stream(reader, writer), target)) => {}
             _ = dialler.superseded(process, None) => {}
-            _ = proof.withdrawn() => {}
+            _ = proof.revoked() => {}
         };
     }
     if peer_state.is_some() {
@@ -186,9 +186,9 @@ async fn serve_connection(
         error = session.read(&mut reader) => error,
         error = writer.drain(&session.send_queue, ping_after) => error,
         error = superseded => error,
-        error = proof.withdrawn() => error,
+        error = proof.revoked() => error,
     };
-    if error == ConnectionError::Withdrawn && lane == Lane::Calls && peer_state.is_some() {
+    if error == ConnectionError::Revoked && lane == Lane::Calls && peer_state.is_some() {
         writer.close().await;
         drop(tokio::time::timeout(CLOSE_TIMEOUT, session.read_last_notices(&mut reader)).await);
     }

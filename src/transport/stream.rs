@@ -59,7 +59,7 @@ pub(super) enum ConnectionError {
     Superseded(&'static str),
     /// This node's credentials have changed.
     #[error("the peer's CA, key or join token is no longer accepted")]
-    Withdrawn,
+    Revoked,
     #[error("the direct link works again, so the relay is no longer needed")]
     Rerouted,
     #[error("new connections to this peer fail")]
@@ -76,7 +76,7 @@ impl ConnectionError {
             | Self::Silent
             | Self::Stalled
             | Self::Superseded(_)
-            | Self::Withdrawn
+            | Self::Revoked
             | Self::Rerouted
             | Self::PathFailed => false,
         }

@@ -1,8 +1,9 @@
-//! The error with which a node stops, and the recognition of a full disk.
+//! [`FatalError`], the error that makes a node stop. It records whether the cause was a full disk.
 //!
 //! # Contract
-//! A node restarts by itself after a write to a full disk, and exits after any other fatal error. So whoever turns an
-//! error into a [`FatalError`] must use [`FatalError::of`], and not its text.
+//! A node restarts by itself after a write to a full disk, and exits after any other fatal error. So always convert an
+//! error with [`FatalError::of`], which recognizes a full disk. Building a [`FatalError`] from the error's text would
+//! lose that information.
 
 use std::error::Error;
 use std::io;

@@ -111,7 +111,7 @@ async def test_starts_that_a_quota_blocks_obey_their_schedule(name):
             await handle.pause()
             await until_info(handle, lambda info: info.buffer_size == 0)
 
-        # A trigger waits through a pause. It would not get the only place if a withdrawn start took that.
+        # A trigger waits through a pause. It would not get the only place if an aborted start took that.
         await paused.trigger()
         await until_info(paused, lambda info: info.buffer_size == 1)
         await blocker.terminate()

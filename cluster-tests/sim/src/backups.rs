@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_backup::{GroupPlan, PointRef, Progress, Repository, RestorePlan};
-use bristlecone_node::{DataDir, Role, restore};
+use bristlecone_node::recovery::restore;
+use bristlecone_node::{DataDir, Role};
 use bristlecone_objects::{Fault, Stores};
 use bristlecone_proto::admin::{ResumeClusterRequest, ScheduleBackupRequest};
 use bristlecone_proto::record::RestoredData;

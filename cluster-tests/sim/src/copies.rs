@@ -117,7 +117,10 @@ pub async fn inject(world: &Arc<World>, rng: &mut Rng) -> bool {
 fn is_connected(world: &World) -> bool {
     let nodes = world.nodes();
     nodes.iter().all(|node| {
-        let Some(up) = node.up().filter(|_| node.has_power()) else {
+        if !node.has_power() {
+            return false;
+        }
+        let Some(up) = node.up() else {
             return false;
         };
         let mut others = nodes.iter().filter(|other| other.number != node.number);

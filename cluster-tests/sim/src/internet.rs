@@ -70,7 +70,8 @@ impl Internet {
 
     async fn carry(&self, exchange: Exchange) -> Result<Response<Bytes>, HttpError> {
         let fate = {
-            let (mut state, host) = (self.0.lock(), exchange.url.host_str().unwrap_or_default());
+            let mut state = self.0.lock();
+            let host = exchange.url.host_str().unwrap_or_default();
             *state.requests.entry(host.into()).or_default() += 1;
             state
                 .behaviors

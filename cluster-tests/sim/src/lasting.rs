@@ -117,8 +117,8 @@ impl LastingFault {
                 }
                 Self::SingleLink => {
                     others
-                        .filter(|it| it.number != peer.number)
-                        .for_each(|it| network.cut_both(&node.host, &it.host));
+                        .filter(|other| other.number != peer.number)
+                        .for_each(|other| network.cut_both(&node.host, &other.host));
                 }
                 Self::NoInbound => others.for_each(|other| network.drop_dials(&other.host, &node.host)),
                 Self::NoOutbound => others.for_each(|other| network.drop_dials(&node.host, &other.host)),

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bristlecone_api::grpc::ApiService;
 use bristlecone_api::grpc::unjoined::{StandbyService, StandbySlot};
-use bristlecone_base::config::{DeploymentSettings, GraceSettings, QuotaSettings, Settings};
+use bristlecone_config::{DeploymentSettings, GraceSettings, QuotaSettings, Settings};
 use bristlecone_machine::context::CallbackAddress;
 use bristlecone_node::{Ending, Env, Internals, NodeConfig, Restart, Role, StandbyOf, Tuning};
 use bristlecone_objects::Stores;

@@ -208,11 +208,20 @@ impl Options {
         let nodes = if rng.per_mille(700) { 3 } else { rng.between(4..=5) };
         let mut more = Rng::of(seed, "more options");
         let mut scheduled = Rng::of(seed, "schedules");
-        let mut faults: Vec<Fault> = Fault::MOST.into_iter().filter(|_| rng.per_mille(400)).collect();
+        let mut faults = Vec::new();
+        for fault in Fault::MOST {
+            if rng.per_mille(400) {
+                faults.push(fault);
+            }
+        }
         if faults.is_empty() {
             faults.push(Fault::PowerCut);
         }
-        faults.extend(Fault::MORE.into_iter().filter(|_| more.per_mille(400)));
+        for fault in Fault::MORE {
+            if more.per_mille(400) {
+                faults.push(fault);
+            }
+        }
         faults.extend(
             Rng::of(seed, "damage at rest")
                 .per_mille(300)

@@ -68,9 +68,11 @@ pub fn run(options: Options, trace: Option<&Path>) -> anyhow::Result<Outcome> {
         for panic in panics {
             world.report_violation(format!("panic: {panic}"));
         }
-        let inconclusive = inconclusive
-            .or_else(|| inconclusive_reason(&world))
-            .filter(|_| !world.ledger.has_failed());
+        let inconclusive = if world.ledger.has_failed() {
+            None
+        } else {
+            inconclusive.or_else(|| inconclusive_reason(&world))
+        };
         Ok(Outcome {
             seed: world.options.seed,
             hash: format!("{:016x}", world.trace.hash()),

@@ -300,11 +300,11 @@ impl Client {
             return;
         };
         let info = description.info.unwrap_or_default();
-        let decided = info
-            .future_action_times
-            .first()
-            .map(|time| time.seconds)
-            .filter(|_| info.buffer_size == 0);
+        let decided = if info.buffer_size == 0 {
+            info.future_action_times.first().map(|time| time.seconds)
+        } else {
+            None
+        };
         let from = self.now();
         self.change(|requests| {
             requests.decided = decided;

@@ -30,7 +30,7 @@ pub fn all(name: &str) -> BTreeMap<Port, Vec<Call>> {
     let mut add = |port, verb, template: &str, row, input| {
         let segments: Vec<&str> = template
             .split('/')
-            .map(|it| if it.starts_with('{') { name } else { it })
+            .map(|segment| if segment.starts_with('{') { name } else { segment })
             .collect();
         calls.entry(port).or_default().push(Call {
             port,
@@ -46,7 +46,8 @@ pub fn all(name: &str) -> BTreeMap<Port, Vec<Call>> {
             .split('/')
             .nth(1)
             .and_then(|service| pool.get_service_by_name(service));
-        let input = service.and_then(|service| Some(service.methods().find(|it| it.name() == row.name)?.input()));
+        let input =
+            service.and_then(|service| Some(service.methods().find(|method| method.name() == row.name)?.input()));
         add(row.port, row.verb, row.path, Some(row), input.clone());
         if input.is_some() {
             add(

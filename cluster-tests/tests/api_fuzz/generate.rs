@@ -111,8 +111,12 @@ impl<'a> Generator<'a> {
     /// Changes one field somewhere in the tree.
     fn mutate(&mut self, message: &MessageDescriptor, fields: &mut Fields, extreme: bool) {
         let existing = fields.0.iter().choose(self.rng).map(|(field, _)| field.clone());
-        let existing = existing.filter(|_| self.rng.random_bool(0.5));
-        let Some(field) = existing.or_else(|| message.fields().choose(self.rng)) else {
+        let chosen = if existing.is_some() && self.rng.random_bool(0.5) {
+            existing
+        } else {
+            message.fields().choose(self.rng)
+        };
+        let Some(field) = chosen else {
             return;
         };
         let old = fields
@@ -123,7 +127,10 @@ impl<'a> Generator<'a> {
         if old.is_some() && self.rng.random_bool(0.1) {
             return;
         }
-        let mut value = old.filter(|_| extreme).unwrap_or_else(|| self.plausible(&field, 1));
+        let mut value = match old {
+            Some(old) if extreme => old,
+            _ => self.plausible(&field, 1),
+        };
         if extreme {
             self.exaggerate(&field, &mut value);
         }
@@ -149,12 +156,12 @@ impl<'a> Generator<'a> {
                 let recursive = message
                     .fields()
                     .find(|inner| inner.kind().as_message() == Some(&message));
-                match recursive.filter(|_| self.rng.random_bool(0.5)) {
-                    Some(inner) => {
+                match recursive {
+                    Some(inner) if self.rng.random_bool(0.5) => {
                         let level = self.plausible_message(&message, PLAUSIBLE_DEPTH - 3);
                         set(fields, inner, Value::Nested(level, self.pick(&DEPTHS)));
                     }
-                    None => self.mutate(&message, fields, true),
+                    _ => self.mutate(&message, fields, true),
                 }
             }
             (Kind::Message(_), _) => {}

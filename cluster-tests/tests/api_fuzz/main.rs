@@ -236,7 +236,10 @@ async fn send_requests(
         // Use fewer extreme values until a request has been accepted, because most such requests would fail the same
         // early validation check.
         let (mutated, extreme) = if accepted.is_empty() { (0.4, 0.3) } else { (0.9, 0.7) };
-        let parent = parents.choose(&mut rng).filter(|_| rng.random_bool(mutated)).cloned();
+        let parent = match parents.choose(&mut rng) {
+            Some(parent) if rng.random_bool(mutated) => Some(parent.clone()),
+            _ => None,
+        };
         *request = Generator::new(&mut rng).request(&method.input(), parent, extreme);
         report.sent += 1;
         let encoded = request.encode(&fixture.names);

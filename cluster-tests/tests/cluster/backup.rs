@@ -335,8 +335,8 @@ async fn damage_is_found_reported_and_replaced() {
     assert_error(&backups.offline(&["prune", "--keep", "0s"]), "backup run --full");
     let second = backups.run(&cluster, &[]).await;
     assert_eq!(second["full"], true);
-    wait_status(&cluster, "the next verification", |it| {
-        it["last_verified"].as_str() > second["time"].as_str()
+    wait_status(&cluster, "the next verification", |current| {
+        current["last_verified"].as_str() > second["time"].as_str()
     })
     .await;
 
@@ -364,8 +364,8 @@ async fn damage_is_found_reported_and_replaced() {
         .files("backups")
         .iter()
         .for_each(|file| drop(fs::remove_file(file)));
-    wait_status(&cluster, "a base in the emptied store", |it| {
-        it["last_run"]["base"] != status["last_run"]["base"]
+    wait_status(&cluster, "a base in the emptied store", |current| {
+        current["last_run"]["base"] != status["last_run"]["base"]
     })
     .await;
     assert_eq!(backups.verify_all(), 1);
@@ -466,8 +466,8 @@ async fn a_node_without_access_stops_no_backup_even_as_the_coordinator() {
         stderr(&output).contains(&format!("in place of node {id}")),
         "{output:?}"
     );
-    let status = wait_status(&cluster, "a warning", |it| {
-        it["warnings"].to_string().contains(&format!("node {id}"))
+    let status = wait_status(&cluster, "a warning", |current| {
+        current["warnings"].to_string().contains(&format!("node {id}"))
     })
     .await;
     assert_eq!(

@@ -208,7 +208,7 @@ async fn work(api: Api) {
             .iter()
             .any(|event| event.event_type() == EventType::WorkflowTaskFailed);
         let continues_another = events.iter().any(|event| {
-            matches!(&event.attributes, Some(Event::WorkflowExecutionStartedEventAttributes(it)) if !it.continued_execution_run_id.is_empty())
+            matches!(&event.attributes, Some(Event::WorkflowExecutionStartedEventAttributes(started)) if !started.continued_execution_run_id.is_empty())
         });
         let command = if was_reset || task.workflow_type.is_some_and(|kind| kind.name == "Loop") {
             let attributes = Attributes::ContinueAsNewWorkflowExecutionCommandAttributes(Default::default());
@@ -230,8 +230,8 @@ async fn work(api: Api) {
         };
         // A job may have closed the run.
         drop(
-            api.call(complete, |mut client, it| async move {
-                client.respond_workflow_task_completed(it).await
+            api.call(complete, |mut client, request| async move {
+                client.respond_workflow_task_completed(request).await
             })
             .await,
         );
@@ -290,8 +290,8 @@ async fn wait_for_counts(api: &Api, job_id: &str) -> (i64, i64) {
         job_id: job_id.into(),
     };
     let job: DescribeBatchOperationResponse = until("the job to finish", TIMEOUT, || async {
-        let job = api.call(describe.clone(), |mut client, it| async move {
-            client.describe_batch_operation(it).await
+        let job = api.call(describe.clone(), |mut client, request| async move {
+            client.describe_batch_operation(request).await
         });
         let job = job.await.expect("described");
         if job.state() == BatchOperationState::Running {

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use bristlecone_cluster_tests::SharedCluster;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_tier::tier;
 
@@ -32,15 +32,15 @@ const SCENARIOS: [(&str, u64, &[&str]); 18] = [
 ];
 
 /// In the `ci` tier, this is covered by the Go SDK's benchmark.
-#[tier(long, shared, slow)]
+#[tier(long, slow)]
 async fn every_scenario_runs_without_errors() {
-    let cluster = SharedCluster::with_namespace("bench").await;
-    let targets = cluster.addresses.join(",");
+    let cluster = Cluster::start("bench", 3).await;
+    let targets = cluster.addresses().join(",");
     for (scenario, count, options) in SCENARIOS {
         let count = count.to_string();
         let output = Command::new(server_binary())
             .args(["bench", scenario, "--address", &targets, "--quiet", "--output", "json"])
-            .args(["--namespace", &cluster.namespace, "--count", &count, "--warmup", "10"])
+            .args(["--namespace", "default", "--count", &count, "--warmup", "10"])
             .args(options)
             .output()
             .expect("run the command");

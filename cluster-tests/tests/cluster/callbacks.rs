@@ -173,8 +173,8 @@ async fn a_clone_reaches_nothing_until_it_is_allowed_to_and_its_backups_say_what
     let api = Api::new(&clone.addresses());
     close_workflow(&api, "w", &[format!("{base}/done")]).await;
     let start = external_operation();
-    api.call(start, |mut client, it| async move {
-        client.start_nexus_operation_execution(it).await
+    api.call(start, |mut client, request| async move {
+        client.start_nexus_operation_execution(request).await
     })
     .await
     .expect("started");
@@ -185,8 +185,8 @@ async fn a_clone_reaches_nothing_until_it_is_allowed_to_and_its_backups_say_what
             operation_id: "o".into(),
             ..Default::default()
         };
-        let found = api.call(request, |mut client, it| async move {
-            client.describe_nexus_operation_execution(it).await
+        let found = api.call(request, |mut client, request| async move {
+            client.describe_nexus_operation_execution(request).await
         });
         ensure!(format!("{:?}", found.await?).contains("--allow-outbound"));
         Ok(())
@@ -204,7 +204,12 @@ async fn a_clone_reaches_nothing_until_it_is_allowed_to_and_its_backups_say_what
     receiver.wait_for("/s/o").await;
     backups.run(&clone, &[]).await;
     let listed = json(&backups.offline(&["list", "-o", "json"]), 0);
-    let find = |is_clone: bool| listed["clusters"].as_array()?.iter().find(|it| it["clone"] == is_clone);
+    let find = |is_clone: bool| {
+        listed["clusters"]
+            .as_array()?
+            .iter()
+            .find(|listing| listing["clone"] == is_clone)
+    };
     let (original, copy) = find(false).zip(find(true)).expect("both are listed");
     assert_eq!(copy["restored_from"], original["id"]);
     let dir = clone.node(1).dir.join("new").display().to_string();
@@ -234,8 +239,8 @@ async fn an_activity_reports_its_result(api: &Api, receiver: &Receiver, base: &s
         completion_callbacks: vec![to_url(&format!("{base}/activity"))],
         ..Default::default()
     };
-    api.call(start, |mut client, it| async move {
-        client.start_activity_execution(it).await
+    api.call(start, |mut client, request| async move {
+        client.start_activity_execution(request).await
     })
     .await
     .expect("started");
@@ -248,8 +253,8 @@ async fn an_activity_reports_its_result(api: &Api, receiver: &Receiver, base: &s
         if let Some(request) = receiver.accepted("/activity") {
             return Ok(request);
         }
-        let task = api.call(poll.clone(), |mut client, it| async move {
-            client.poll_activity_task_queue(it).await
+        let task = api.call(poll.clone(), |mut client, request| async move {
+            client.poll_activity_task_queue(request).await
         });
         let task_token = task.await?.task_token;
         let result = Some(payloads(&42));
@@ -258,8 +263,8 @@ async fn an_activity_reports_its_result(api: &Api, receiver: &Receiver, base: &s
             result,
             ..Default::default()
         };
-        api.call(done, |mut client, it| async move {
-            client.respond_activity_task_completed(it).await
+        api.call(done, |mut client, request| async move {
+            client.respond_activity_task_completed(request).await
         })
         .await?;
         anyhow::Ok(receiver.wait_for("/activity").await)
@@ -324,8 +329,8 @@ async fn an_operation_reports_to_a_worker(cluster: &Cluster, api: &Api, base: &s
         ..external_operation()
     };
     let send = || {
-        api.call(start.clone(), |mut client, it| async move {
-            client.start_nexus_operation_execution(it).await
+        api.call(start.clone(), |mut client, request| async move {
+            client.start_nexus_operation_execution(request).await
         })
     };
     until("the operation", RECOVERY_TIMEOUT, send).await;
@@ -358,8 +363,8 @@ async fn operation_callback(api: &Api) -> anyhow::Result<api_callback::CallbackI
         operation_id: "o".into(),
         ..Default::default()
     };
-    let described = api.call(describe, |mut client, it| async move {
-        client.describe_nexus_operation_execution(it).await
+    let described = api.call(describe, |mut client, request| async move {
+        client.describe_nexus_operation_execution(request).await
     });
     described
         .await?
@@ -377,10 +382,9 @@ async fn handle_task(api: &Api, received: &Mutex<Vec<nexus::StartOperationReques
         ..Default::default()
     };
     let task = api
-        .call(
-            poll,
-            |mut client, it| async move { client.poll_nexus_task_queue(it).await },
-        )
+        .call(poll, |mut client, request| async move {
+            client.poll_nexus_task_queue(request).await
+        })
         .await?;
     let Some(nexus::request::Variant::StartOperation(start)) = task.request.and_then(|request| request.variant) else {
         anyhow::bail!("no task");
@@ -396,8 +400,8 @@ async fn handle_task(api: &Api, received: &Mutex<Vec<nexus::StartOperationReques
         response: Some(nexus::Response { variant }),
         ..Default::default()
     };
-    api.call(done, |mut client, it| async move {
-        client.respond_nexus_task_completed(it).await
+    api.call(done, |mut client, request| async move {
+        client.respond_nexus_task_completed(request).await
     })
     .await?;
     Ok(())
@@ -482,8 +486,8 @@ async fn close_workflow(api: &Api, id: &str, urls: &[String]) {
         completion_callbacks: urls.iter().map(String::as_str).map(to_url).collect(),
         ..Default::default()
     };
-    api.call(start, |mut client, it| async move {
-        client.start_workflow_execution(it).await
+    api.call(start, |mut client, request| async move {
+        client.start_workflow_execution(request).await
     })
     .await
     .expect("started");
@@ -496,8 +500,8 @@ async fn wait_for_callback(api: &Api, index: usize, holds: impl Fn(&CallbackInfo
         execution: Some(execution("w", "")),
     };
     until(&format!("callback {index}"), RECOVERY_TIMEOUT, || async {
-        let described = api.call(request.clone(), |mut client, it| async move {
-            client.describe_workflow_execution(it).await
+        let described = api.call(request.clone(), |mut client, request| async move {
+            client.describe_workflow_execution(request).await
         });
         let info = described.await?.callbacks.swap_remove(index);
         ensure!(holds(&info), "{info:?}");

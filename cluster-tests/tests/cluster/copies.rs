@@ -151,9 +151,11 @@ async fn a_copy_that_is_ahead_of_the_majority_repairs_itself() {
     let mut copies = Cluster::empty("ahead-copies");
     for number in NODES {
         // The last copy is also ahead by some elections.
-        for to in [1, 2, 3, 1, 2].into_iter().filter(|_| number == 3) {
-            let to = originals.id_of(to).await.to_string();
-            wait_cli_success(&originals, 1, &["transfer-leader", "--group", "2", "--to", &to]).await;
+        if number == 3 {
+            for to in [1, 2, 3, 1, 2] {
+                let to = originals.id_of(to).await.to_string();
+                wait_cli_success(&originals, 1, &["transfer-leader", "--group", "2", "--to", &to]).await;
+            }
         }
         // Enough for every shard.
         for id in (0..20).map(|count| format!("before-{number}-{count}")) {

@@ -211,7 +211,11 @@ async fn shards_split_for_cores_and_a_forced_factor_of_one_applies_under_a_freez
     wait_cli_success(&cluster, 1, &["rebalance", "--freeze"]).await;
     wait_cli_error(&cluster, 1, &["configure", "--replication-factor=1"], "pass --force").await;
     assert_eq!(
-        cluster.wait_status().await.cluster.map(|it| it.replication_factor),
+        cluster
+            .wait_status()
+            .await
+            .cluster
+            .map(|record| record.replication_factor),
         Some(3)
     );
     wait_cli_success(&cluster, 1, &["configure", "--replication-factor=1", "--force"]).await;

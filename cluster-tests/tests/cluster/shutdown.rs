@@ -257,8 +257,10 @@ async fn stops_never_strand_an_activity() {
                 assert!(cluster.node(number).wait_for_exit(TIMEOUT).await.success());
             }
         }
-        for number in (1..=3).filter(|_| simultaneous) {
-            assert_clean_exit(cluster.node(number)).await;
+        if simultaneous {
+            for number in 1..=3 {
+                assert_clean_exit(cluster.node(number)).await;
+            }
         }
         cluster.start_all();
         backlog.finish(&cluster).await;

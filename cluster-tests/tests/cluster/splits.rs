@@ -152,7 +152,8 @@ async fn wait_for_replicas(cluster: &Cluster, shards: &[Shard]) {
         ensure!(ready.count() == 3, "a node is not ready");
         for shard in shards {
             let replicas = status.nodes.values().flat_map(|reply| &reply.groups);
-            let held = replicas.filter(|it| it.group_id == shard.group_id && it.first_slot == shard.first_slot);
+            let held =
+                replicas.filter(|replica| replica.group_id == shard.group_id && replica.first_slot == shard.first_slot);
             ensure!(held.count() == 3, "shard {} lacks a replica", shard.group_id);
         }
         Ok(())

@@ -182,7 +182,11 @@ fn a_copy_works_and_needs_its_cluster_named(backups: &Backups, home: &Path, clus
 /// Corrupts and then deletes the chunks of the newest base, and puts them back.
 fn faults_are_named_and_stop_pruning(backups: &Backups, base_id: &str, older_point: &str) {
     // A repeated upload may have left chunks that the manifest does not use, so all of them are affected.
-    let chunks: Vec<PathBuf> = backups.files(base_id).into_iter().filter(|it| is_chunk(it)).collect();
+    let chunks: Vec<PathBuf> = backups
+        .files(base_id)
+        .into_iter()
+        .filter(|path| is_chunk(path))
+        .collect();
     let contents: Vec<Vec<u8>> = chunks
         .iter()
         .map(|chunk| fs::read(chunk).expect("read a chunk"))

@@ -174,7 +174,7 @@ async fn every_command_refuses_a_directory_below_the_baseline_and_leaves_it_unto
     }
 }
 
-/// Rewrites the feature level in the identity file, whose layout `src/node/identity.rs` describes.
+/// Rewrites the feature level in the identity file, whose layout `src/node/identity/mod.rs` describes.
 fn set_locked_level(dir: &Path, feature_level: u32) {
     let path = dir.join("identity");
     let file = fs::read(&path).expect("readable");

@@ -106,16 +106,17 @@ async fn new_indexes_are_built_in_the_background_and_used_only_when_complete() {
         .await;
     };
     wait_for_version(&cluster, 0).await;
-    assert_searches(&cluster).await;
+    let api = Api::new(&cluster.addresses());
+    let refused = api.count("TaskQueue = 'reports'").await.expect_err("no usable index");
+    assert!(refused.message().contains("index has version 0"), "{refused}");
 
     assert_success(&cluster.cli(1, &["resume"]));
     cluster.split(2).await;
-    assert_searches(&cluster).await;
     wait_for_version(&cluster, 1).await;
     assert_searches(&cluster).await;
 }
 
-/// Makes a stopped node's store look like one from before the index of task queues. Returns the number of its rows.
+/// Deletes a stopped node's index of task queues, and marks its indexes as outdated. Returns the number of rows.
 fn remove_task_queue_index(state: &std::path::Path) -> usize {
     let store = RocksStore::open(state, RocksOptions::small()).expect("the node is stopped");
     let mut batch = BatchBuilder::new();

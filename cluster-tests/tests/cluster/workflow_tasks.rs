@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use bristlecone_cluster_tests::Cluster;
+use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::program::Program;
 use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, SharedCluster};
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::taskqueue::v1::{StickyExecutionAttributes, TaskQueue};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -63,11 +64,11 @@ async fn with_durable_starts_local_activities_run_once_across_a_crash() {
     assert_eq!(program.ask("release").await, "[]");
 }
 
-#[tier(ci, shared)]
+#[tier(ci, idle)]
 async fn a_sticky_queue_that_was_never_polled_keeps_a_task_only_just_after_a_completion() {
-    let cluster = SharedCluster::with_namespace("unpolled-sticky").await;
-    let api = patient(&cluster.api());
-    let namespace = cluster.namespace.as_str();
+    let cluster = Cluster::start("unpolled-sticky", 3).await;
+    let api = patient(&Api::new(&cluster.addresses()));
+    let namespace = "default";
     let sticky = |id: &str| {
         Some(TaskQueue {
             name: id.into(),

@@ -139,7 +139,7 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
                 if once
                     .signal(&id, "s", &blob, &signal.to_string())
                     .await
-                    .is_err_and(|it| it.message().contains("nearly full"))
+                    .is_err_and(|status| status.message().contains("nearly full"))
                 {
                     return;
                 }
@@ -230,7 +230,7 @@ async fn a_compaction_that_meets_a_full_disk_does_not_stop_the_store() {
             .flatten()
             .map(|entry| entry.path());
         paths
-            .filter(|path| path.extension().is_some_and(|it| it == "sst"))
+            .filter(|path| path.extension().is_some_and(|extension| extension == "sst"))
             .collect::<BTreeSet<_>>()
     };
     // A compaction may finish before the disk is full.
@@ -268,7 +268,7 @@ async fn a_node_starts_on_a_disk_that_cannot_take_the_rows_of_its_log() {
     File::options()
         .write(true)
         .open(node.data_dir().join("ballast"))
-        .and_then(|it| it.set_len(4 << 20))
+        .and_then(|ballast| ballast.set_len(4 << 20))
         .expect("shrunk");
     node.disk().fill();
     // With less memory, the rows fill more than one memtable.

@@ -231,7 +231,7 @@ async fn wait_for_finding(cluster: &Cluster, number: usize, kind: &str) -> Value
         ensure!(
             findings
                 .iter()
-                .any(|finding| finding.get("kind").is_some_and(|it| it == kind)),
+                .any(|finding| finding.get("kind").is_some_and(|found| found == kind)),
             "{findings:?}"
         );
         Ok(status)
@@ -243,7 +243,9 @@ async fn wait_survives_a_node(cluster: &Cluster) {
     until_costly("redundancy", RECOVERY_TIMEOUT, || async {
         let status = status(cluster, 1)?;
         ensure!(
-            status.get("survives").is_some_and(|it| it == "any one node"),
+            status
+                .get("survives")
+                .is_some_and(|survives| survives == "any one node"),
             "{:?}",
             status.get("findings")
         );

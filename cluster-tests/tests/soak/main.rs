@@ -91,11 +91,13 @@ impl Soak {
         let backups = Backups::in_store(&store).encrypted(cluster.certs().dir.join("backup.key"));
         configure(&mut cluster, &store, &backups);
         let balancer = Balancer::start(&mut cluster);
-        for number in cluster.numbers().into_iter().filter(|_| has_zones) {
-            cluster
-                .node(number)
-                .flags
-                .push(format!("--locality=zone=z{}", zones::zone_of(number)));
+        if has_zones {
+            for number in cluster.numbers() {
+                cluster
+                    .node(number)
+                    .flags
+                    .push(format!("--locality=zone=z{}", zones::zone_of(number)));
+            }
         }
         (NODES_MIN + 1..=nodes_max).for_each(|number| cluster.forget(number));
         cluster.start_all();

@@ -32,16 +32,18 @@ const TOP: [&str; 16] = [
 const CRATES: &[&str] = &[
     "cluster-tests/tidy",
     "cluster-tests/tier",
+    "cluster-tests/xtask",
     "src/runtime",
     "proto/api",
     "proto/raft",
     "proto",
     "storage",
     "raft",
-    "src/machine",
     // The harness runs the server's binary instead of linking its crates, so edits to them do not recompile it.
     "cluster-tests",
     "src/base",
+    "src/machine",
+    "src/config",
     "src/query",
     "src/transport",
     "src/objects",
@@ -49,6 +51,7 @@ const CRATES: &[&str] = &[
     "src/backup",
     "src/archive",
     "src/migrate",
+    "src/workflow-restore",
     "src/diagnostics",
     "src/api",
     "src/node",
@@ -101,7 +104,25 @@ const MACHINE: [&str; 9] = [
     "farmhash",
 ];
 
-const GUARDS: &str = include_str!("../../guards.txt");
+/// The files that sync a file or a directory. The list makes whoever adds a file think of a test for its syncs.
+const FILES_THAT_SYNC: &[&str] = &[
+    "raft/src/snapshot.rs",
+    "src/api/auth/audit/file.rs",
+    "src/cli/backup/generate_key.rs",
+    "src/cli/cert/write.rs",
+    "src/cli/doctor/bundle.rs",
+    "src/diagnostics/doctor/disk.rs",
+    "src/node/identity/mod.rs",
+    "src/node/recovery/repair/store_files.rs",
+    "src/node/recovery/standby/journal.rs",
+    "src/objects/directory.rs",
+    "storage/src/log/files.rs",
+    "storage/src/log/recover.rs",
+    "storage/src/log/sync_watermark.rs",
+    "storage/src/log/writer.rs",
+    "storage/src/state/rocks/integrity.rs",
+    "storage/src/vfs/real.rs",
+];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -193,7 +214,12 @@ fn warnings_begin_with_literal_text() {
 /// No test runs the benchmarks' scripts, and shellcheck takes an unknown function for a program.
 #[test]
 fn scripts_call_only_defined_functions() {
-    let is_function = |word: &&str| word.contains('_') && word.chars().all(|it| it.is_ascii_lowercase() || it == '_');
+    let is_function = |word: &&str| {
+        word.contains('_')
+            && word
+                .chars()
+                .all(|character| character.is_ascii_lowercase() || character == '_')
+    };
     let mut undefined = Vec::new();
     for (name, _) in files().into_iter().filter(|(name, _)| name.starts_with("scripts/")) {
         let text = read(&name);
@@ -215,8 +241,8 @@ fn scripts_call_only_defined_functions() {
             .filter(is_function);
         undefined.extend(
             called
-                .filter(|it| !known.contains(&format!("{it}() ")))
-                .map(|it| format!("{name}: {it}")),
+                .filter(|function| !known.contains(&format!("{function}() ")))
+                .map(|function| format!("{name}: {function}")),
         );
     }
     assert_none(undefined);
@@ -358,7 +384,7 @@ fn source_of(package: &str) -> PathBuf {
         fs::read_dir(&registries)
             .ok()?
             .flatten()
-            .map(|it| it.path().join(&name))
+            .map(|registry| registry.path().join(&name))
             .find(|path| path.is_dir())
     };
     find().unwrap_or_else(|| {
@@ -376,8 +402,10 @@ fn source_of(package: &str) -> PathBuf {
 #[test]
 fn calls_are_declared_only_in_the_table() {
     let is_exempt = |name: &str| name.starts_with("src/api/frontend/rpcs") || name.ends_with("tests.rs");
-    let declares =
-        |text: &str| text.contains(concat!("Method {", " service")) || text.contains(concat!("= Method", " {"));
+    let declares = |text: &str| {
+        let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
+        text.contains("Method { service") || text.contains("= Method {")
+    };
     let found = sources()
         .into_iter()
         .filter(|(name, text)| name.starts_with("src/") && !is_exempt(name) && declares(text));
@@ -412,7 +440,7 @@ fn process_tests_declare_their_tier() {
         let is_plain = |line: &&str| {
             ["#[test]", "#[tokio::test"]
                 .iter()
-                .any(|it| line.trim_start().starts_with(it))
+                .any(|prefix| line.trim_start().starts_with(prefix))
         };
         found.extend(
             text.lines()
@@ -424,72 +452,45 @@ fn process_tests_declare_their_tier() {
 }
 
 #[test]
-fn guards_name_existing_functions_and_tests() {
-    let mut tests = BTreeSet::new();
-    let mut found = Vec::new();
-    let texts = texts();
-    for (_, text) in texts
+fn every_unit_bug_has_a_test_that_must_detect_it() {
+    let sources = sources();
+    let detected: BTreeSet<&str> = sources
         .iter()
-        .filter(|(name, _)| name.ends_with(".rs") || name.ends_with(".py"))
-    {
-        let pairs = text.lines().zip(text.lines().skip(1));
-        tests.extend(pairs.filter_map(|(above, line)| test_in_ci(above.trim(), line.trim())));
-    }
-    let scenarios = read("cluster-tests/sim/src/scenarios/mod.rs");
-    for line in GUARDS.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        let [file, function, _, test] = line.split(" | ").collect::<Vec<_>>()[..] else {
-            panic!("not four columns: {line}")
-        };
-        if !["(", "<"]
-            .iter()
-            .any(|next| read(file).contains(&format!("fn {function}{next}")))
-        {
-            found.push(format!("guards.txt: {file} has no function {function}"));
-        }
-        if !(test.starts_with("redundant: ") || tests.contains(test) || scenarios.contains(&format!("(\"{test}\", "))) {
-            found.push(format!(
-                "guards.txt: {test} is not a test or scenario of the quick or ci tier"
-            ));
-        }
-    }
-    assert_none(found);
-}
+        .flat_map(|(_, text)| text.split("must_detect!(").skip(1))
+        .filter_map(|call| call.split_once(')'))
+        .flat_map(|(arguments, _)| arguments.split(',').map(str::trim))
+        .collect();
 
-/// Returns the name of the test that `line` declares, unless the line above puts it in the long tier.
-fn test_in_ci<'a>(above: &str, line: &'a str) -> Option<&'a str> {
-    let mut words = line.trim_start_matches("async ").split([' ', '(', ',']);
-    let keyword = words.next()?;
-    let name = words.next()?;
-    let is_test = match keyword {
-        "fn" => ["#[test]", "#[tokio::test", "#[tier(quick", "#[tier(ci"]
-            .iter()
-            .any(|it| above.starts_with(it)),
-        "def" => name.starts_with("test_") && above != "@pytest.mark.long",
-        _ => keyword == "over_both!",
-    };
-    is_test.then_some(name)
+    let planted = read("src/runtime/planted.rs");
+    let (_, rest) = planted.split_once("pub enum UnitBug {\n").expect("the enum exists");
+    let (variants, _) = rest.split_once("\n}").expect("the enum ends");
+    let undetected = variants
+        .lines()
+        .map(|line| line.trim().trim_end_matches(','))
+        .filter(|line| !line.starts_with("//") && !detected.contains(line))
+        .map(|bug| format!("{bug}: add `must_detect!` below the test that detects it"));
+    assert_none(undetected.collect::<Vec<_>>());
 }
 
 #[test]
-fn files_that_sync_are_in_the_list_of_guards() {
+fn only_the_known_files_sync() {
     let test_code = ["tests", "/conformance", "/model", "vfs/corruption.rs"];
-    let mut found = Vec::new();
-    for (name, text) in sources()
-        .into_iter()
-        .filter(|(name, _)| !test_code.iter().any(|part| name.contains(part)))
-    {
+    let sync_calls = [".sync_all(", ".sync_data(", ".sync_dir(", "::fsync(", "fdatasync("];
+    let mut syncing = Vec::new();
+    for (name, text) in sources() {
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-        let syncs = [".sync_all(", ".sync_data(", ".sync_dir(", "::fsync(", "fdatasync("]
-            .iter()
-            .any(|it| code.contains(it));
-        if syncs && !GUARDS.contains(&format!("\n{name} | ")) {
-            found.push(format!("{name}: add its syncs to cluster-tests/guards.txt"));
+        let is_test = test_code.iter().any(|part| name.contains(part));
+        if !is_test && sync_calls.iter().any(|call| code.contains(call)) {
+            syncing.push(name);
         }
     }
-    assert_none(found);
+    assert_eq!(
+        syncing, FILES_THAT_SYNC,
+        "give a new sync a test (see \"Guards\" in docs/internals/testing.md), then update FILES_THAT_SYNC"
+    );
 }
 
-/// `scripts/test` takes the test programs from the manifest, and would never run another one.
+/// Without the `required-features` of its entry, a program of process tests would be built by the quick tier.
 #[test]
 fn process_test_programs_are_in_the_manifest() {
     let manifest = fs::read_to_string(root().join("cluster-tests/Cargo.toml")).unwrap();
@@ -511,15 +512,7 @@ fn process_test_programs_are_in_the_manifest() {
 /// The runner would take a module or test for part of a `#[tier]` declaration if it had the name of a segment.
 #[test]
 fn no_test_path_looks_like_a_tier_declaration() {
-    let words = [
-        "idle",
-        "alone",
-        "background",
-        "shared",
-        "in_memory",
-        "slow",
-        "no_rotation",
-    ];
+    let words = ["idle", "alone", "background", "in_memory", "slow", "no_rotation"];
     let is_segment = |name: &str| words.contains(&name) || name.starts_with("tier_") || name.starts_with("needs_");
     let dirs = ["cluster-tests/tests/", "cluster-tests/sim/tests/"];
     let mut found = Vec::new();
@@ -748,12 +741,15 @@ fn errors_name_the_settings_of_limits() {
         "history.timerProcessorMaxTimeShift",
         "worker.schedulerNamespaceStartWorkflowRPS",
     ];
-    let table = fs::read_to_string(root().join("src/base/config/keys.rs")).expect("the table of keys");
+    let table = fs::read_to_string(root().join("src/config/keys.rs")).expect("the table of keys");
     let keys: Vec<_> = table
         .lines()
         .filter_map(|line| line.strip_prefix("    \"")?.split_once("\": "))
         .collect();
-    let is_server = |name: &str| name.starts_with("src/") && !name.starts_with("src/base/") && !name.contains("tests");
+    let is_server = |name: &str| {
+        let is_shared = name.starts_with("src/base/") || name.starts_with("src/config/");
+        name.starts_with("src/") && !is_shared && !name.contains("tests")
+    };
     let sources = sources();
     let code = sources
         .iter()
@@ -859,8 +855,7 @@ fn no_decision_depends_on_the_text_of_an_error() {
             .iter()
             .any(|dir| name.starts_with(dir));
         let is_code = (name.ends_with(".rs") || name.ends_with(".js")) && !name.contains("tests");
-        // The state machine's stuck reasons are values of a search attribute.
-        is_server && is_code && name != "src/machine/stuck.rs" && !allowed.iter().any(|it| name.starts_with(it))
+        is_server && is_code && !allowed.iter().any(|prefix| name.starts_with(prefix))
     };
     let mut found = Vec::new();
     for (name, text) in texts().into_iter().filter(|(name, _)| is_checked(name)) {

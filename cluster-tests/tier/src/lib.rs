@@ -8,7 +8,7 @@ use syn::punctuated::Punctuated;
 use syn::{Error, Ident, ItemFn, Meta, Token, parse_macro_input};
 
 const TIERS: [&str; 3] = ["quick", "ci", "long"];
-const CLASSES: [&str; 4] = ["idle", "alone", "background", "shared"];
+const CLASSES: [&str; 3] = ["idle", "alone", "background"];
 const FLAGS: [&str; 3] = ["in_memory", "slow", "no_rotation"];
 /// Has a function `need_WORD` for each word that `needs(…)` may list.
 const NEEDS: [&str; 2] = [
@@ -23,7 +23,7 @@ const NEEDS: [&str; 2] = [
 /// async fn name() {}
 /// ```
 ///
-/// The test runner can select tests only by name, so the declaration becomes the end of the name:
+/// Nextest can schedule tests only by name, so the declaration becomes the end of the name:
 /// `name::tier_long::alone::needs_haproxy::needs_root`. The tier comes first, then the class, the flags in the order
 /// below, and the needs in alphabetical order. No module or test may have the name of such a segment.
 ///
@@ -38,7 +38,6 @@ const NEEDS: [&str; 2] = [
 /// - `idle`: puts no load on its nodes, and mostly waits for starts and timeouts. It runs in addition to other tests.
 /// - `alone`: saturates the CPU, or counts elections or failed calls. Nothing runs beside it.
 /// - `background`: does not depend on real time, so it runs at a low priority.
-/// - `shared`: injects no fault and needs no flags, so it uses a namespace of the harness's `SharedCluster`.
 ///
 /// # Flags
 /// - `in_memory`: requires leaders to stay in place. It keeps its data in memory if possible, because on a shared disk

@@ -58,9 +58,8 @@ async fn stores(vfs: Arc<dyn Vfs>, state: Arc<dyn StateStore>, dir: &Path, tasks
         .await
         .expect("log");
     let snapshots = Snapshots::new(vfs, tasks.clone(), entropy, &config).expect("staging");
-    state
-        .write(&[group_rows(GROUP, &AppliedState::default())])
-        .expect("rows");
+    let empty = AppliedState::new(None, Default::default(), Default::default(), None);
+    state.write(&[group_rows(GROUP, &empty)]).expect("rows");
     let shared = Shared::load(GROUP, state, Arc::new(NoopObserver))
         .expect("rows")
         .expect("just written");

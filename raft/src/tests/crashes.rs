@@ -258,6 +258,8 @@ async fn node_with_a_log_but_no_rows_fails_to_start() {
     );
 }
 
+bristlecone_runtime::must_detect!(node_with_a_log_but_no_rows_fails_to_start, LostRowsIgnored);
+
 #[tokio::test(start_paused = true)]
 async fn replica_removal_is_crash_safe() {
     for changes in 0..12 {

@@ -53,7 +53,8 @@ async fn rejects_a_decision_after_a_gap_from_an_expired_lease() {
     let mut shard = cluster.lead(1).await;
     shard.put(1, "a", b"1").await.expect("a decision");
     let leader = shard.group.status().leader;
-    // Starved followers do not campaign for several seconds, so the leader keeps its term while it can't renew its lease.
+    // Starved followers do not campaign for several seconds, so the leader keeps its term while it can't renew its
+    // lease.
     let others: Vec<u64> = (1..=3).filter(|node| *node != leader).collect();
     for node in &others {
         cluster.groups(*node).set_starved(true);

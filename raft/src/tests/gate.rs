@@ -114,3 +114,8 @@ async fn entries_are_kept_for_a_backup_until_it_lets_them_go() {
         None
     );
 }
+
+bristlecone_runtime::must_detect!(
+    entries_are_kept_for_a_backup_until_it_lets_them_go,
+    EntriesPurgedBeforeBackup
+);

@@ -51,7 +51,7 @@ async fn a_leader_does_not_give_way_to_a_replica_that_lacks_entries() {
         .group
         .transfer_leader(lagging)
         .await
-        .expect_err("it lacks an entry");
+        .expect_err("the replica is missing an entry");
     shard.put(1, "a", b"2").await.expect("the epoch continues");
 }
 
@@ -68,6 +68,11 @@ async fn a_suspended_replica_neither_campaigns_nor_helps_to_commit() {
     cluster.crash(suspended % 3 + 1);
     assert!(shard.put(1, "a", b"1").await.is_err());
 }
+
+bristlecone_runtime::must_detect!(
+    a_suspended_replica_neither_campaigns_nor_helps_to_commit,
+    SuspendedReplicaAcknowledges
+);
 
 #[tokio::test(start_paused = true)]
 async fn no_split_is_proposed_while_the_voters_change() {

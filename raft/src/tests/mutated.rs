@@ -56,9 +56,10 @@ fn mutate(bytes: &[u8], changes: &[Mutation]) -> Bytes {
                 }
             }
             Mutation::Double { from, to } => {
-                let (from, to) = ((from % len).min(to % len), (from % len).max(to % len));
-                let part = bytes.get(from..to).unwrap_or_default().to_vec();
-                bytes.splice(from..from, part);
+                let start = (from % len).min(to % len);
+                let end = (from % len).max(to % len);
+                let part = bytes.get(start..end).unwrap_or_default().to_vec();
+                bytes.splice(start..start, part);
             }
         }
     }

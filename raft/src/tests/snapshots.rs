@@ -221,6 +221,8 @@ async fn rejects_a_snapshot_that_overlaps_another_group() {
     cluster.assert_healthy();
 }
 
+bristlecone_runtime::must_detect!(rejects_a_snapshot_that_overlaps_another_group, OverlappingSlotsAccepted);
+
 #[tokio::test(start_paused = true)]
 async fn transfer_resumes_after_lost_requests_and_lost_responses() {
     let cluster = loaded(45, 4, 20).await;
@@ -340,11 +342,16 @@ async fn stream_is_complete_only_after_its_last_file() {
     snapshots.open(1, &open).expect("a repeated request");
     send(1, true).await.expect("the last file");
     send(0, false).await.expect("a repeated chunk");
-    assert_eq!(send(2, true).await, Err("no such file".to_string()));
+    assert_eq!(
+        send(2, true).await,
+        Err("the chunk belongs to no announced file".to_string())
+    );
     snapshots.done(1, 7).await.expect("complete");
 }
 
-/// The store frees the files of a removed replica even if a view is open, so later parts could lack rows.
+bristlecone_runtime::must_detect!(stream_is_complete_only_after_its_last_file, PartialSnapshotInstalled);
+
+/// The store frees the files of a removed replica even if a view is open, so later parts could be missing rows.
 #[tokio::test(start_paused = true)]
 async fn export_fails_once_its_replica_is_removed() {
     let cluster = loaded(48, 3, 5).await;

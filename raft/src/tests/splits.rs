@@ -246,6 +246,8 @@ async fn survives_a_crash_of_all_nodes_at_any_time() {
     }
 }
 
+bristlecone_runtime::must_detect!(survives_a_crash_of_all_nodes_at_any_time, SplitChildNotFlushed);
+
 #[tokio::test(start_paused = true)]
 async fn an_empty_child_is_adopted_and_keeps_its_vote() {
     let cluster = Cluster::of_three(204).await;

@@ -96,6 +96,12 @@ async fn a_re_added_replica_elects_no_leader_that_lacks_what_it_acknowledged() {
     }
 }
 
+bristlecone_runtime::must_detect!(
+    a_re_added_replica_elects_no_leader_that_lacks_what_it_acknowledged,
+    TombstoneNotWritten,
+    TombstoneIgnored
+);
+
 #[tokio::test(start_paused = true)]
 async fn a_replica_that_lost_entries_neither_votes_nor_campaigns_without_them_after_a_restart() {
     let mut cluster = Cluster::of_three(42).await;

@@ -2,10 +2,12 @@
 //! sign-ins to the console.
 //!
 //! # Contract
-//! - An audited call has two records. It proceeds only after the first is written and, in a file, synced. So a call
-//!   that took effect is never missing, although a crash can lose its outcome. Each tenant's calls are throttled.
-//! - Denials and sign-ins never delay a call. Each such [`Lane`] has its own limits, beyond which records are dropped
-//!   and counted in `audit_records_dropped`. The next record says how many were dropped before it.
+//! - An audited call has two records. It proceeds only after the first is written and, in a file, synced. A call that
+//!   took effect is therefore always in the log, although a crash can lose the second record, which has its outcome.
+//!   Each tenant's audited calls are rate-limited.
+//! - Denials and sign-ins never delay a call. Each of these kinds of record is a [`Lane`] with its own limits, beyond
+//!   which records are dropped and counted in `audit_records_dropped`. The next record says how many were dropped
+//!   before it.
 //! - A record holds names and ids of bounded size, and nothing else from the request. Queries and lists are never cut:
 //!   they continue in further records, which are written together with the first.
 //! - A termination or deletion has two records as well, on the node that leads its shard; see `audit/removals.rs`.
@@ -48,7 +50,7 @@ const WHOLE_FIELDS: [&str; 6] = ["query", "targets", "search_attributes", "names
 const PART_BYTES_MAX: usize = 8_000;
 /// Such a field counts as a further call for each this many bytes, which is about what a call's records take.
 const PART_BYTES_PER_CALL: usize = 1_024;
-/// Records that a rate-limited lane accepts at once.
+/// Records that a rate-limited lane accepts in one burst.
 const BURST_RECORDS: u64 = 1_000;
 /// Sustained rate of each lane of denials.
 const DENIALS_PER_SECOND: f64 = 1.0;
@@ -161,9 +163,9 @@ impl AuditLog {
     pub fn open(destination: Option<&AuditDestination>, clock: Arc<dyn Clock>) -> anyhow::Result<Self> {
         let dropped = Arc::<Dropped>::default();
         let file = destination
-            .map(|it| AuditFile::open(&it.path, it.bytes_max, Arc::clone(&dropped)))
+            .map(|destination| AuditFile::open(&destination.path, destination.bytes_max, Arc::clone(&dropped)))
             .transpose()?;
-        let is_logged = destination.is_none_or(|it| it.is_also_logged);
+        let is_logged = destination.is_none_or(|destination| destination.is_also_logged);
         let removals = removals::State::default();
         let rates = [
             (Lane::SignIn, SIGN_INS_PER_SECOND),
@@ -243,21 +245,23 @@ impl AuditLog {
     }
 
     async fn throttle(&self, tenant: u64) -> Result<(), Rejection> {
-        let (now, new) = (Instant::now(), |now| RateLimiter::new(TENANT_CALLS_PER_SECOND, now));
-        let rate = {
-            let mut tenants = self.tenants.lock();
-            if tenants.len() > TENANTS_MAX {
-                tenants.retain(|_, rate| rate.delay(now).is_some());
-            }
-            Arc::clone(
-                tenants
-                    .entry(tenant)
-                    .or_insert_with(|| Arc::new(new(now).with_burst(BURST_RECORDS))),
-            )
-        };
+        let now = Instant::now();
+        let rate =
+            {
+                let mut tenants = self.tenants.lock();
+                if tenants.len() > TENANTS_MAX {
+                    tenants.retain(|_, rate| rate.delay(now).is_some());
+                }
+                Arc::clone(tenants.entry(tenant).or_insert_with(|| {
+                    Arc::new(RateLimiter::new(TENANT_CALLS_PER_SECOND, now).with_burst(BURST_RECORDS))
+                }))
+            };
         if rate.delay(now).is_some_and(|delay| delay > THROTTLE_TIME_MAX) {
             metrics::counter!("audit_calls_refused", "reason" => "rate_limited").increment(1);
-            let message = format!("a node takes {TENANT_CALLS_PER_SECOND} audited calls per second from each tenant");
+            let message = format!(
+                "too many audited calls: a node accepts {TENANT_CALLS_PER_SECOND} audited calls per second from each \
+                 tenant; retry with backoff"
+            );
             return Err(reply::exhausted(
                 ResourceExhaustedCause::RpsLimit,
                 ResourceExhaustedScope::Namespace,
@@ -303,12 +307,13 @@ impl AuditLog {
         };
         let written = timeout(WRITE_TIMEOUT, write)
             .await
-            .unwrap_or_else(|_| Err("it is too slow".to_owned()));
+            .unwrap_or_else(|_| Err("writing to it is too slow".to_owned()));
         written.inspect_err(|reason| self.set_failing(reason))?;
-        records
-            .iter()
-            .filter(|_| self.is_logged)
-            .for_each(|record| record.log(Lane::Calls));
+        if self.is_logged {
+            for record in records {
+                record.log(Lane::Calls);
+            }
+        }
         Ok(())
     }
 
@@ -455,9 +460,9 @@ impl Record {
             };
         }
         if lane.is_denial() {
-            log!(warn, "call denied")
+            log!(warn, "call denied");
         } else {
-            log!(info, "administrative call")
+            log!(info, "administrative call");
         }
     }
 }

@@ -3,7 +3,8 @@
 //! # Contract
 //! 1. [`Guard::admit`] runs before the request is read, and returns the [`Caller`]. It authorizes a cluster-wide call.
 //! 2. [`Caller::authorize`] runs once the namespace is known, before the call uses any shared resource.
-//!    [`Caller::confirm`] precedes it, because the caller decides when its request arrives.
+//!    [`Caller::confirm`] first checks the credentials again, because a client can delay its request until long after
+//!    step 1.
 //! 3. [`Caller::begin`] and [`Caller::finish`] record an audited call and its outcome. A call that is dropped between
 //!    the two is recorded as interrupted.
 //!
@@ -88,7 +89,7 @@ pub type TargetIds = Vec<(&'static str, String)>;
 pub enum Refusal {
     /// The credentials are missing or invalid.
     Unauthenticated(String),
-    /// The caller lacks a permission.
+    /// The caller does not have a required permission.
     Forbidden(String),
     /// The credentials cannot be checked now.
     Unavailable(String),
@@ -280,7 +281,7 @@ impl Caller {
         let is_due = self
             .presented
             .as_ref()
-            .is_some_and(|it| it.at.elapsed() > CONFIRMED_FOR);
+            .is_some_and(|presented| presented.at.elapsed() > CONFIRMED_FOR);
         if is_due { self.confirm_now().await } else { Ok(()) }
     }
 
@@ -344,7 +345,7 @@ impl Caller {
             return Decision::Allow;
         };
         let is_own = method == self.method.name && requirement == self.method.requirement;
-        let narrow_role = self.method.narrow_role.filter(|_| is_own);
+        let narrow_role = if is_own { self.method.narrow_role } else { None };
         let target = CallTarget {
             service: self.method.service,
             method,
@@ -374,7 +375,10 @@ impl Caller {
             Audit::IfTargeted => !ids.is_empty(),
             Audit::Always => true,
         };
-        let Some(audit) = self.guard.audit.as_ref().filter(|_| is_audited) else {
+        if !is_audited {
+            return Ok(());
+        }
+        let Some(audit) = &self.guard.audit else {
             return Ok(());
         };
         let tenant = self.tenant().map(|own| {

@@ -3,8 +3,8 @@
 //! # Contract
 //! - A connection is busy, and cannot be evicted, from the arrival of a whole request until its response is written.
 //!   Anonymous calls of open methods do not count, so callers without credentials cannot occupy all connections.
-//! - A response stays charged until its last byte is written. Errors and anonymous responses are not charged; see
-//!   `uncharged.rs`.
+//! - A response stays charged to the memory budget until its last byte is written. Errors and anonymous responses are
+//!   not charged; see `uncharged.rs`.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,7 +1,7 @@
 //! Starts the calls of an HTTP/2 connection, with backpressure.
 //!
-//! The limit on concurrent streams does not bound a connection's tasks. A stream that is reset stops counting at once,
-//! while its task may still wait for a thread.
+//! The limit on concurrent streams does not bound a connection's tasks. A stream that is reset stops counting
+//! immediately, while its task may still wait for a thread.
 
 use std::sync::Arc;
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use bristlecone_base::config::ConnectionSettings;
+use bristlecone_config::ConnectionSettings;
 use tokio::time::Instant;
 
 use super::client::ConnectionState;
@@ -94,14 +94,24 @@ impl Lifetime {
         });
         let idle_since = progress.last_call.unwrap_or(self.accepted);
         // An admin call, such as a drain, may run longer than the grace period.
-        let graced = self.goaway.filter(|_| progress.admin_requests == 0);
+        let graced = if progress.admin_requests == 0 {
+            self.goaway
+        } else {
+            None
+        };
         // The minimum age keeps a client that has not renewed its certificate from reconnecting in a tight loop.
         let notice = self
             .trusted_until
             .map(|at| before(at, CERTIFICATE_NOTICE).max(self.accepted + DRAIN_TIME_MIN));
+        let reconnect_at = if is_open && progress.has_handshake {
+            self.reconnect_at
+        } else {
+            None
+        };
+
         let timers = [
             (self.trusted_until, Step::Close("client_certificate")),
-            (notice.filter(|_| is_open), Step::GoAway("client_certificate")),
+            (if is_open { notice } else { None }, Step::GoAway("client_certificate")),
             (
                 (!progress.has_handshake).then_some(self.accepted + HANDSHAKE_TIME),
                 Step::Close("handshake_timeout"),
@@ -110,12 +120,9 @@ impl Lifetime {
                 progress.unread_since.map(|since| since + UNREAD_TIME_MAX),
                 Step::Close("unread_response"),
             ),
-            (stopping.filter(|_| is_open), Step::GoAway("shutdown")),
+            (if is_open { stopping } else { None }, Step::GoAway("shutdown")),
             (drained, Step::Close("drain_timeout")),
-            (
-                self.reconnect_at.filter(|_| is_open && progress.has_handshake),
-                Step::GoAway("unready"),
-            ),
+            (reconnect_at, Step::GoAway("unready")),
             (is_open.then(|| self.expiry(settings)), Step::GoAway("age")),
             (
                 (is_open && is_idle).then(|| idle_since + limit(settings.idle_ms)),
@@ -126,6 +133,7 @@ impl Lifetime {
                 Step::Close("grace_timeout"),
             ),
         ];
+
         // A busy connection can become idle at any time, so check again within the idle timeout.
         let mut next = now + CHECK_INTERVAL.min(limit(settings.idle_ms).max(DRAIN_TIME_MIN));
         for (at, step) in timers {

@@ -6,7 +6,7 @@
 //!
 //! # Contract
 //! - A probe is taken out of the input, and put back between two frames after [`PROBE_DELAY`]. At most one is held. All
-//!   other bytes pass at once and in order, including keepalive pings, which have another payload.
+//!   other bytes pass immediately and in order, including keepalive pings, which have another payload.
 //! - The client has no timeout for a probe. It sizes its flow control windows by the data that arrives until the
 //!   acknowledgement, so the delay errs on the side of larger windows. If the reader's buffer has no room for the
 //!   probe, it stays held until more input arrives.

@@ -15,12 +15,12 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::config::{ConnectionSettings, DynamicConfig, Settings};
 use bristlecone_base::listen::{FileBudget, Pool, Slot};
 use bristlecone_base::memory::Plan;
 use bristlecone_base::node_health::Health;
 use bristlecone_base::time_slice::{Queue, TimeSlice};
 use bristlecone_base::tls::{self, Accepted, Listener, Port, ServerTls, VerifiedClient};
+use bristlecone_config::{ConnectionSettings, DynamicConfig, Settings};
 use bristlecone_runtime::Tasks;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, OptionFuture};

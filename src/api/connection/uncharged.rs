@@ -1,9 +1,11 @@
-//! Bounds the unsent responses that no memory account has admitted: errors, and responses to anonymous callers.
+//! Limits the memory of unsent responses that are not charged to the memory budget: errors, and responses to anonymous
+//! callers.
 //!
 //! # Contract
-//! Such a response cannot be rejected, because the rejection would be another. Instead its connection is closed, if
-//! that has more than [`CONNECTION_BYTES_MAX`] of them waiting for the client while all connections together have more
-//! than [`BYTES_MAX`]. This applies to every response of every port, unless it is marked [`Paid`].
+//! Such a response cannot be rejected, because the rejection would itself be an uncharged response. Instead, a
+//! connection is closed if it has more than [`CONNECTION_BYTES_MAX`] of these responses waiting for its client, while
+//! all connections together have more than [`BYTES_MAX`]. This applies to every response of every port, unless it is
+//! marked [`Paid`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

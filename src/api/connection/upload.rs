@@ -7,7 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bristlecone_base::memory::{Account, Charge, LARGE_BYTES, Priority, Tenant};
+use bristlecone_base::memory::{Account, Charge, LARGE_BYTES, Tenant};
+use bristlecone_proto::Priority;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::reply::{code, plain};
 use bytes::Bytes;

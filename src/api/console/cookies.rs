@@ -1,4 +1,4 @@
-//! Encrypted cookies that every node of a cluster can read.
+//! Encrypted cookies that hold the console's sessions and sign-in attempts. Every node of a cluster can read them.
 //!
 //! # Contract
 //! ```text
@@ -6,8 +6,9 @@
 //! NAME.1  the second part, and so on
 //! parts   base64url(nonce | ChaCha20-Poly1305(the time of issue in Unix seconds | the content))
 //! ```
-//! Browsers send a cookie to every port of its host. So the content is encrypted, and the name depends on the cluster.
-//! A cookie that is malformed, forged, too old or from another cluster counts as absent.
+//! Browsers send a cookie to every port of its host. The content is encrypted so that other servers on that host cannot
+//! read it, and the name depends on the cluster so that two clusters do not overwrite each other's cookies. A cookie
+//! that is malformed, forged, too old or from another cluster counts as absent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -108,7 +109,10 @@ impl Cookies<'_> {
             .open_in_place(Nonce::assume_unique_for_key(*nonce), Aad::from(name), ciphertext);
         let (issued, content) = opened.ok()?.split_first_chunk()?;
         let expires = i64::from_be_bytes(*issued).saturating_add_unsigned(age_max.as_secs());
-        String::from_utf8(content.to_vec()).ok().filter(|_| now < expires)
+        if now >= expires {
+            return None;
+        }
+        String::from_utf8(content.to_vec()).ok()
     }
 
     /// Adds the headers that set the cookie `name`. `content` has at most [`CONTENT_BYTES_MAX`] bytes.

@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! A path is only ever compared with the names in the list, so no request reaches the file system. A browser
-//! revalidates each file before it uses it, so a page that is loaded after an upgrade has no module from before.
+//! revalidates each file before it uses it, so a page that is loaded after an upgrade never uses a cached module of the
+//! old version.
 
 use std::collections::BTreeMap;
 

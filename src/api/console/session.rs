@@ -226,7 +226,10 @@ impl Sessions {
     /// not verify, and which does not expire soon.
     fn codec_token<'a>(&self, head: &'a Parts, claims: Option<&Claims>) -> Option<&'a str> {
         let is_allowed = self.site.options.codec_auth().token && claims?.method == "jwt";
-        without_scheme(head.headers.get(AUTHORIZATION)?.to_str().ok()?).filter(|_| is_allowed)
+        if !is_allowed {
+            return None;
+        }
+        without_scheme(head.headers.get(AUTHORIZATION)?.to_str().ok()?)
     }
 
     async fn check(
@@ -261,6 +264,12 @@ impl Sessions {
     fn description(&self, claims: Option<&Claims>, reason: &str, codec_token: Option<&str>) -> Response {
         let node = self.frontend.node();
         let is_admitted = claims.is_some() || !self.frontend.guard().is_enforcing();
+        let unready_reason = if is_admitted {
+            self.frontend.health().unready_reason()
+        } else {
+            None
+        };
+
         let body = json!({
             "authRequired": self.frontend.guard().is_enforcing(),
             "signedIn": claims.is_some(),
@@ -274,7 +283,7 @@ impl Sessions {
             "codecToken": codec_token,
             "version": node.version,
             "held": self.frontend.meta().is_held(),
-            "unreadyReason": self.frontend.health().unready_reason().filter(|_| is_admitted),
+            "unreadyReason": unready_reason,
             // A string, like the node ids in the API's JSON.
             "nodeId": node.node_id.to_string(),
         });

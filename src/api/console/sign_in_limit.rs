@@ -1,8 +1,9 @@
 //! Limits the failed sign-ins of each client address.
 //!
 //! # Contract
-//! Addresses are hashed into a fixed number of buckets, so memory is constant and no entry can be flushed out. An
-//! attempt takes its token before it is checked, so concurrent attempts cannot exceed the limit.
+//! Addresses are hashed into a fixed number of token buckets, so memory is constant, and an attacker cannot reset a
+//! limit by evicting its entry. An attempt counts against the limit before its credential is checked, so concurrent
+//! attempts cannot exceed the limit.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv6Addr};

@@ -1,9 +1,9 @@
 //! `/console/sso`: signing in through an OpenID Connect provider, with the authorization code flow and PKCE.
 //!
 //! # Contract
-//! The browser keeps each attempt in an encrypted cookie that is named after its `state`. So any node can finish it,
-//! only the browser that began it can, and two tabs do not disturb each other. The provider's token then becomes the
-//! credential of an ordinary session. The browser is only ever sent back to a page of this console.
+//! The browser keeps each attempt in an encrypted cookie that is named after its `state`. As a result, any node can
+//! finish the attempt, no other browser can use it, and two tabs do not disturb each other. The provider's token then
+//! becomes the credential of an ordinary session. The browser is only ever sent back to a page of this console.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,14 +4,15 @@
 //! A transport creates one [`Endpoint`] per RPC and takes each call through these steps:
 //!
 //! 1. [`Endpoint::admit`] sees only the call's metadata, before the request is read. It rejects callers that are not
-//!    authenticated or lack a cluster-wide role, RPCs without a handler, unsupported client versions and expired
-//!    deadlines, in that order.
+//!    authenticated or do not have a required cluster-wide role, RPCs without a handler, unsupported client versions
+//!    and expired deadlines, in that order.
 //! 2. [`Admission::run`] wraps the rest of the call in its tracing span, metrics, deadline, panic guard and memory
 //!    scope. The transport reads the request inside it.
-//! 3. [`AdmittedCall::handle`] takes the typed request. It authorizes the call, screens its fields, applies the node's
-//!    rate limit to cluster-wide RPCs, passes the metadata read barrier if the RPC needs it, and runs the handler.
-//!    [`AdmittedCall::handle_encoded`] does the same for protobuf bytes, after checking their shape and charging their
-//!    memory. It alone lets `migration_proxy.rs` forward or queue the calls of a namespace that is moving.
+//! 3. [`AdmittedCall::handle`] takes the typed request. It authorizes the call, checks for unsupported fields
+//!    (`screen.rs`), applies the node's rate limit to cluster-wide RPCs, passes the metadata read barrier if the RPC
+//!    needs it, and runs the handler. [`AdmittedCall::handle_encoded`] does the same for protobuf bytes, after checking
+//!    their shape and charging their memory. Only `handle_encoded` lets `migration_proxy.rs` forward or queue the calls
+//!    of a namespace that is being migrated.
 //!
 //! A namespace's rate limit and memory share apply when the handler resolves the namespace (`namespaces.rs`), because
 //! some requests name it only inside a task token.
@@ -23,7 +24,7 @@ use std::sync::Arc;
 
 use bristlecone_base::live_charts::CallRecord;
 use bristlecone_base::memory::shape::{Screen, Seen};
-use bristlecone_base::memory::{self, CallMemory, Priority};
+use bristlecone_base::memory::{self, CallMemory};
 use bristlecone_base::node_health::quorum;
 use bristlecone_base::prometheus;
 use bristlecone_engine::metadata::NamespaceEntry;
@@ -31,10 +32,10 @@ use bristlecone_engine::metadata::authority::{self, Authority};
 use bristlecone_engine::routing;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::Phase;
-use bristlecone_proto::record;
 use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::common::v1::Principal;
 use bristlecone_proto::temporal::api::workflowservice::v1::GetWorkflowExecutionHistoryRequest;
+use bristlecone_proto::{Priority, record};
 use bytes::Bytes;
 use futures::{FutureExt, TryFutureExt};
 use tokio::time::Instant;
@@ -87,7 +88,7 @@ pub struct Admission<'a> {
 /// A call that passed the checks on its metadata and is ready for its request.
 pub struct AdmittedCall {
     pub(super) rpc: &'static Rpc,
-    /// `None` if the call is neither authorized nor recorded.
+    /// `None` if the call needs neither authorization nor an audit record.
     caller: Option<Arc<Caller>>,
     policy: &'static Policy,
     encoded_handler: EncodedHandler,
@@ -97,11 +98,12 @@ pub struct AdmittedCall {
     trace: CallTrace,
     findings: Findings,
     steps: Steps,
-    /// Whether any namespace was moving when the call arrived.
+    /// Whether any namespace was being migrated when the call arrived.
     may_be_moving: bool,
 }
 
-/// The steps that [`AdmittedCall::handle`] takes. The migration proxy puts its own between the checks and the handler.
+/// The steps that [`AdmittedCall::handle`] takes. The migration proxy runs the checks and the handler separately, so
+/// that it can forward or queue the call between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Steps {
     All,
@@ -131,11 +133,13 @@ impl Endpoint {
         if self.rpc.is_admin() {
             call.attribution = call.attribution.of_admin_service();
         }
+
         let mut caller = frontend.guard().admit(self.rpc.method(), origin).await;
         if let Err(refusal @ Refusal::Unavailable(_)) = &caller
             && self.rpc.may_wait()
         {
-            // A key that was valid when this node last had a quorum is enough to be told to poll again.
+            // This node cannot confirm the API key without a quorum. If the key is valid in the node's copy of the
+            // metadata, admit the long poll anyway, but only to tell its caller to poll again.
             call.unconfirmed_key = Some(Box::new(refusal.clone().into()));
             let credentials = Credentials {
                 allows_stale_key: true,
@@ -148,6 +152,7 @@ impl Endpoint {
             )
             .await;
         }
+
         // Anonymous callers must not be able to write to the trace collector, or to use up the limit on spans.
         let trace = match &caller {
             Ok(caller) if call.unconfirmed_key.is_none() && !caller.as_deref().is_some_and(Caller::is_guest) => {
@@ -155,6 +160,7 @@ impl Endpoint {
             }
             _ => CallTrace::default(),
         };
+
         let check = |caller| self.check(frontend, metadata, &call, caller, trace.clone());
         let verdict = caller.map_err(Into::into).and_then(check);
         Admission {
@@ -182,11 +188,10 @@ impl Endpoint {
             }),
             Action::Reject(rejection) => return Err(rejection(rpc.name)),
         };
+
         version::check(metadata)?;
-        if let Some(reason) = frontend
-            .health()
-            .not_serving_reason()
-            .filter(|_| !rpc.is_for_operators())
+        if !rpc.is_for_operators()
+            && let Some(reason) = frontend.health().not_serving_reason()
         {
             return Err(errors::not_serving(reason));
         }
@@ -194,6 +199,7 @@ impl Endpoint {
         if call.deadline.is_some_and(|deadline| deadline <= call.started) {
             return Err(errors::deadline_exceeded());
         }
+
         let meta = frontend.meta();
         let claims = caller.as_ref().and_then(|caller| caller.claims().cloned());
         Ok(AdmittedCall {
@@ -232,6 +238,7 @@ impl Admission<'_> {
         };
         let span = tracing::debug_span!("rpc", method = endpoint.rpc.name);
         let outcome = endpoint.meter.observe(&call, work).instrument(span).await;
+
         trace.finish(&call, || outcome.failure().map(|(code, _)| code));
         if let Some(record) = record {
             record.finish(outcome.failure().map(|(code, _)| code));
@@ -249,7 +256,7 @@ impl AdmittedCall {
         self.memory.clone()
     }
 
-    /// Returns the caller, unless the call is neither authorized nor recorded.
+    /// Returns the caller, or `None` if the call needs neither authorization nor an audit record.
     pub fn caller(&self) -> Option<&Caller> {
         self.caller.as_deref()
     }
@@ -318,24 +325,28 @@ impl AdmittedCall {
     /// revoked.
     ///
     /// # Errors
-    /// - `PERMISSION_DENIED`: the caller lacks a permission.
+    /// - `PERMISSION_DENIED`: the caller does not have a required permission.
     /// - `RESOURCE_EXHAUSTED`: a rate limit or memory limit is reached.
     /// - `UNAVAILABLE`: the node could not confirm that its metadata is current, or the cluster is held.
     /// - Any rejection from `screen.rs` or from the handler.
     pub async fn handle<Q: RpcRequest>(self, request: Q) -> Result<Q::Response> {
         assert_eq!(self.rpc.name, Q::RPC, "the request belongs to another endpoint");
-        // This function is compiled for each RPC, so the work is in others that are not generic.
+        // This function is compiled for each RPC, so most of the work is in functions that are not generic.
         let Some((mut checked, call)) = self.check(&request, (Q::PACKAGE, Q::NAME)).await? else {
             return Ok(Q::Response::default());
         };
+
         let mut response = None;
         let outcome = {
             let handler = request.handle(checked.frontend.clone(), call);
-            checked.run(pin!(handler.map_ok(|it| response = Some(it)))).await
+            checked
+                .run(pin!(handler.map_ok(|handled| response = Some(handled))))
+                .await
         };
         if let Err(rejection) = outcome {
             return Err(checked.confirm(rejection).await);
         }
+
         let response = response.unwrap_or_default();
         checked.note_response(&response);
         Ok(response)
@@ -355,23 +366,29 @@ impl AdmittedCall {
             steps,
             ..
         } = self;
-        if let Some(caller) = caller.as_ref().filter(|_| steps != Steps::Handler) {
+
+        if steps != Steps::Handler
+            && let Some(caller) = &caller
+        {
             // Boxed, so that it does not enlarge every call while authorization is off.
             let authorized = Box::pin(authorize(&frontend, caller, request.target(frontend.tokens()))).await;
-            // A denial is final, so it must not rest on stale claims.
+            // Clients do not retry a denial, so return `UNAVAILABLE` instead if the claims may be stale.
             authorized.map_err(|denial| call.unconfirmed_key.as_deref().cloned().unwrap_or(denial))?;
         }
+
         call.attribution.set(|| labels(&frontend, rpc, request));
-        let action = call
-            .attribution
-            .is_set()
-            .then(|| actions::of(rpc.name, request))
-            .flatten();
+        let action = if call.attribution.is_set() {
+            actions::of(rpc.name, request)
+        } else {
+            None
+        };
         let action = action.map(|action_type| (call.attribution.clone(), action_type));
+
         let name = request.target_namespace();
         if name.is_none() {
             frontend.admit_to_node(caller.as_deref())?;
         }
+
         if !findings.is_empty() && steps != Steps::Handler {
             // A newer CLI must not change something while one of its fields is ignored.
             let is_strict = rpc.is_admin() && !rpc.requirement.is_read();
@@ -385,6 +402,7 @@ impl AdmittedCall {
             };
             frontend.screen(findings, message, screened)?;
         }
+
         let is_cli = call.is_cli();
         let adapt = |rejection| adapt(&frontend, rpc, is_cli, rejection);
         if hold::applies(&frontend, rpc) {
@@ -399,18 +417,22 @@ impl AdmittedCall {
         if steps == Steps::Checks {
             return Ok(None);
         }
+
         let freshness = Freshness::before(policy.metadata, &frontend, name)
             .await
             .map_err(adapt)?;
-        let waits_in = name
-            .filter(|_| policy.long_poll != LongPoll::Never)
-            .and_then(|name| frontend.meta().namespace(name).cloned())
-            .filter(|namespace| !namespace.is_deleted());
+        let waits_in = if policy.long_poll == LongPoll::Never {
+            None
+        } else {
+            name.and_then(|name| frontend.meta().namespace(name).cloned())
+                .filter(|namespace| !namespace.is_deleted())
+        };
         let principal = caller.as_deref().and_then(|caller| principal(&frontend, caller, name));
         let authority = match &caller {
             Some(caller) => authority(&frontend, caller, policy.metadata, policy.quota).await,
             None => Authority::System,
         };
+
         let checked = CheckedCall {
             rpc,
             policy,
@@ -469,7 +491,7 @@ struct CheckedCall {
 }
 
 impl CheckedCall {
-    /// Runs the handler. A task poll that has to end early succeeds without it, and gets an empty response.
+    /// Runs the handler. A task poll that has to end early drops the handler, and succeeds with an empty response.
     async fn run(&mut self, handler: Pin<&mut (dyn Future<Output = Result<()>> + Send)>) -> Result<()> {
         let principal = self.principal.take();
         let Self {
@@ -480,6 +502,7 @@ impl CheckedCall {
             waits_in,
             ..
         } = &*self;
+
         let deleted = async {
             let Some(namespace) = waits_in else {
                 return std::future::pending().await;
@@ -487,13 +510,16 @@ impl CheckedCall {
             departure(frontend, rpc, policy, &namespace.record).await
         };
         let revoked = async {
-            let Some(caller) = caller.as_deref().filter(|_| policy.long_poll != LongPoll::Never) else {
-                return std::future::pending().await;
-            };
-            Box::pin(caller.revoked()).await;
-            // The client's next call is checked in full.
-            errors::credentials_changed()
+            if policy.long_poll != LongPoll::Never
+                && let Some(caller) = caller
+            {
+                Box::pin(caller.revoked()).await;
+                // The client's next call is checked in full.
+                return errors::credentials_changed();
+            }
+            std::future::pending().await
         };
+
         let interruption = tokio::select! {
             biased;
             outcome = routing::on_behalf_of(principal, authority::scope(self.authority, handler)) => return outcome,
@@ -507,7 +533,7 @@ impl CheckedCall {
         }
     }
 
-    /// Returns the rejection for the client, once it is known not to rest on stale metadata.
+    /// Returns the rejection for the client, after checking that stale metadata did not cause it.
     async fn confirm(self, rejection: Rejection) -> Rejection {
         adapt(
             &self.frontend,
@@ -522,7 +548,9 @@ impl CheckedCall {
         if let Some((caller, id)) = self.caller.as_ref().zip(created_id(response)) {
             caller.note("id", id);
         }
-        if let Some((attribution, action_type)) = self.action.filter(|_| actions::is_confirmed_by(response)) {
+        if let Some((attribution, action_type)) = self.action
+            && actions::is_confirmed_by(response)
+        {
             attribution.count_action(action_type);
         }
     }

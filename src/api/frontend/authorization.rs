@@ -1,4 +1,5 @@
-//! Finds the namespaces that a request acts on, and authorizes the call in each.
+//! Finds the namespaces that a request acts on, and authorizes the call in each. `admission.rs` calls this before it
+//! runs a handler.
 //!
 //! # Contract
 //! - A name is authorized without looking it up, so a denial does not reveal whether the namespace exists.
@@ -33,7 +34,7 @@ pub struct Target<'a> {
 }
 
 impl Target<'_> {
-    /// Adds ids for the audit log, before those that it has.
+    /// Adds ids for the audit log, in front of the existing ids.
     pub(super) fn with_ids(self, ids: impl IntoIterator<Item = (&'static str, String)>) -> Self {
         Self {
             audit_ids: ids.into_iter().chain(self.audit_ids).collect(),
@@ -63,7 +64,7 @@ impl Confinement {
 /// Authorizes a call, confines `frontend` to its namespace, and begins its audit record.
 ///
 /// # Errors
-/// - `PERMISSION_DENIED`: the caller lacks a permission.
+/// - `PERMISSION_DENIED`: the caller does not have a required permission.
 /// - `NOT_FOUND`: the namespace id is unknown, and the caller would be allowed in any namespace.
 /// - `UNAVAILABLE` or `RESOURCE_EXHAUSTED`: the node could not confirm which namespace has the id, or could not
 ///   write the audit record.
@@ -77,6 +78,7 @@ pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Targ
     } = target;
     let given = name.unwrap_or_default();
     caller.confirm().await?;
+
     // A cluster-wide call was authorized before its request was read.
     if caller.method().requirement.needs_namespace() && (!given.is_empty() || id.is_none()) {
         caller.authorize(given).await?;
@@ -85,6 +87,7 @@ pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Targ
         Some(id) => authorize_id(frontend, caller, id, given).await?,
         None => given.to_owned(),
     };
+
     // This applies even if cross-namespace commands are disabled, because their errors differ for unknown namespaces.
     for (other, rpc) in commands.into_iter().filter(|(other, _)| *other != own) {
         if let Decision::Deny(reason) = caller.decide(rpc, other).await {
@@ -96,12 +99,14 @@ pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Targ
     if let Some(queue) = limited_queue {
         authorize_limit(frontend, caller, &own, queue).await?;
     }
+
     // A cluster-wide call is recorded under the namespace that it names.
     let named = audit_ids
         .iter()
         .position(|(field, _)| *field == "namespace")
         .map(|index| audit_ids.remove(index).1);
     caller.begin(named.as_deref().unwrap_or(&own), audit_ids).await?;
+
     if name.is_some() && frontend.guard().is_enforcing() {
         frontend.confine(
             match (caller.claims().and_then(|claims| claims.namespace_ids.get(&own)), id) {
@@ -126,7 +131,7 @@ pub(super) fn principal(frontend: &Frontend, caller: &Caller, namespace: Option<
     })
 }
 
-/// Returns the authority of a call's metadata changes.
+/// Returns on whose authority a call changes metadata. A tenant's change cannot override that of a cluster admin.
 pub(super) async fn authority(frontend: &Frontend, caller: &Caller, access: MetadataAccess, quota: Quota) -> Authority {
     let method = caller.method();
     if !frontend.guard().is_enforcing() || method.requirement == Requirement::ClusterAdmin {
@@ -152,6 +157,7 @@ async fn authorize_limit(frontend: &Frontend, caller: &Caller, namespace: &str, 
     {
         return Ok(());
     }
+
     frontend.catch_up_unadmitted().await?;
     let view = frontend.meta();
     let limit = view
@@ -161,15 +167,15 @@ async fn authorize_limit(frontend: &Frontend, caller: &Caller, namespace: &str, 
         return Err(caller
             .deny(
                 namespace,
-                "an admin set this concurrency limit, so changing it needs that role",
+                "an admin set this concurrency limit, so changing it needs the admin role",
             )
             .into());
     }
     Ok(())
 }
 
-/// Authorizes the call in the namespace with this id, and returns its name. The call is already `authorized` in one
-/// namespace, unless that name is empty.
+/// Authorizes the call in the namespace with this id, and returns its name. `authorized` is the name of the namespace
+/// in which the call is already authorized, or empty.
 async fn authorize_id(frontend: &Frontend, caller: &Caller, id: &str, authorized: &str) -> Result<String> {
     let method = caller.method();
     let look_up = || {
@@ -183,6 +189,7 @@ async fn authorize_id(frontend: &Frontend, caller: &Caller, id: &str, authorized
     {
         return Ok(name);
     }
+
     // Stale metadata must not cause a denial, which clients do not retry. Known and unknown ids both wait here.
     frontend.catch_up_unadmitted().await?;
     let name = look_up();
@@ -190,6 +197,7 @@ async fn authorize_id(frontend: &Frontend, caller: &Caller, id: &str, authorized
     if caller.decide(method.name, current).await == Decision::Allow {
         return name.ok_or_else(|| frontend.unless_catching_up(errors::namespace_not_found(id)));
     }
+
     let reason = format!(
         "{} needs {} access to the namespace that the task token or namespace id belongs to",
         method.name, method.requirement

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bristlecone_archive::locations::ArchiveLocations;
-use bristlecone_base::config::{DynamicConfig, Settings};
 use bristlecone_base::live_charts::Statistics;
 use bristlecone_base::memory::Budget;
 use bristlecone_base::node_health::Health;
 use bristlecone_base::token::Tokens;
 use bristlecone_base::traces::Tracer;
+use bristlecone_config::{DynamicConfig, Settings};
 use bristlecone_diagnostics::node::NodeInfo;
 use bristlecone_engine::matching::WorkerRegistry;
 use bristlecone_engine::metadata::{Meta, MetaView};

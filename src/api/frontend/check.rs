@@ -1,6 +1,6 @@
 //! Request validation that needs no workflow state. The state machine makes further checks.
 
-use bristlecone_base::config::Settings;
+use bristlecone_config::Settings;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_machine::{Limits, validate};
 use bristlecone_proto::EntityKind;
@@ -108,7 +108,7 @@ pub fn versioning(
         .map_err(reply::invalid_argument)
 }
 
-/// Adds the registered type to each search attribute value that lacks one, because history readers need the type for
+/// Adds the registered type to each search attribute value that has no type, because history readers need the type for
 /// decoding. A type that the caller sent is kept, because some SDKs identify an attribute by its name and its type.
 pub fn annotate_types(attributes: Option<&mut SearchAttributes>, namespace: &record::Namespace) {
     let Some(attributes) = attributes else { return };

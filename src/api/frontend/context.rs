@@ -1,23 +1,23 @@
 //! [`Frontend`]: the state that handlers share, including admission limits and the shutdown signal.
 //!
 //! # Contract
-//! A call counts against the rate limits once, when its namespace is known, and only if it is admitted. A call that one
-//! limit rejects consumes nothing from the others.
+//! A call counts against the rate limits once, when its namespace is known, and only if it is admitted. A call that is
+//! rejected by one limit consumes nothing from the others.
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bristlecone_base::memory::{self, Priority};
+use bristlecone_base::memory;
 use bristlecone_base::single_flight::SingleFlight;
 use bristlecone_engine::metadata::NamespaceEntry;
-use bristlecone_proto::reply;
+use bristlecone_proto::{Priority, reply};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::authorization::Confinement;
-use super::deployments::ChangeGates;
+use super::deployments::ChangeLocks;
 use super::freshness::BARRIER_PAUSE;
 use super::migration_proxy::Connections;
 use super::rates::{Quota, Rates, Tokens};
@@ -70,7 +70,7 @@ struct Inner {
     waits: WaitLimiter,
     starts: Starts,
     barrier_turns: SingleFlight<()>,
-    change_gates: ChangeGates,
+    change_locks: ChangeLocks,
     started_runs: StartedRuns,
     field_log: FieldLog,
     connections: Connections,
@@ -80,7 +80,7 @@ impl Frontend {
     /// Creates a frontend with its own rate limits and counters.
     pub fn new(backends: Backends) -> Self {
         let draining = watch::Sender::new(false);
-        let (rates, waits, starts, change_gates, started_runs, field_log, connections) = Default::default();
+        let (rates, waits, starts, change_locks, started_runs, field_log, connections) = Default::default();
         Self {
             inner: Arc::new(Inner {
                 backends,
@@ -89,7 +89,7 @@ impl Frontend {
                 waits,
                 starts,
                 barrier_turns: SingleFlight::paced(BARRIER_PAUSE),
-                change_gates,
+                change_locks,
                 started_runs,
                 field_log,
                 connections,
@@ -289,8 +289,8 @@ impl Frontend {
             .inspect_err(|_| self.refund())
     }
 
-    pub(super) fn change_gates(&self) -> &ChangeGates {
-        &self.inner.change_gates
+    pub(super) fn change_locks(&self) -> &ChangeLocks {
+        &self.inner.change_locks
     }
 
     pub(super) fn started_runs(&self) -> &StartedRuns {

@@ -159,9 +159,9 @@ pub fn bad_query(error: &FilterError) -> Rejection {
     )
 }
 
-/// Returns `INTERNAL` for a metadata reply that lacks the record that the call changed.
+/// Returns `INTERNAL` for a metadata reply that does not contain the record that the call changed.
 pub fn incomplete_metadata_reply() -> Rejection {
-    plain(code::INTERNAL, "the metadata reply lacks the changed record")
+    plain(code::INTERNAL, "the metadata reply does not contain the changed record")
 }
 
 /// Returns `INTERNAL` for a handler that resolved a namespace other than the authorized one.

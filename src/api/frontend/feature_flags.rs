@@ -1,6 +1,6 @@
 //! Checks for features that operators can disable per namespace. The rejections match Temporal's.
 
-use bristlecone_base::config::Settings;
+use bristlecone_config::Settings;
 use bristlecone_machine::validate;
 use bristlecone_machine::workflow::time_skipping;
 use bristlecone_proto::entity::Rejection;

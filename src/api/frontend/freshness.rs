@@ -1,23 +1,24 @@
 //! Prevents stale metadata from causing a non-retryable error.
 //!
 //! # Contract
-//! Each node reads namespaces from its own replica of the meta group, which may lag. RPCs that return or change
-//! metadata, or parse a query with it, pass a read barrier first. All others use the local copy, and pass the barrier
-//! only before reporting that a namespace is missing or in the wrong state. A rejection that cannot be confirmed, or
-//! that turns out to be outdated, becomes `UNAVAILABLE`, which clients retry.
+//! Each node reads namespaces from its own replica of the meta group, which may lag. A *read barrier* confirms with a
+//! quorum that the replica is current. RPCs that return or change metadata, or parse a query with it, pass a barrier
+//! first. All others use the local copy, and pass the barrier only before reporting that a namespace is missing or in
+//! the wrong state. A rejection that cannot be confirmed, or that turns out to be outdated, becomes `UNAVAILABLE`,
+//! which clients retry.
 //!
-//! A barrier is a round trip to a quorum, so a call must be admitted before it starts one. Some calls are not covered
-//! by any rate limit, such as those for unknown namespaces. These calls share a barrier every [`BARRIER_PAUSE`], and
-//! their memory is charged as if they all belonged to one tenant.
+//! A barrier is a round trip to a quorum, so a call must pass its rate limit before it starts one. Some calls are not
+//! covered by any rate limit, such as those for unknown namespaces. These calls share a barrier every
+//! [`BARRIER_PAUSE`], and their memory is charged as if they all belonged to one tenant.
 
 use std::time::Duration;
 
-use bristlecone_base::memory::{self, Priority};
-use bristlecone_proto::Name;
+use bristlecone_base::memory;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::reply::{self, code};
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_proto::temporal::api::errordetails::v1::{NamespaceInvalidStateFailure, NamespaceNotFoundFailure};
+use bristlecone_proto::{Name, Priority};
 use bristlecone_runtime::planted;
 
 use super::rpcs::MetadataAccess;
@@ -51,11 +52,13 @@ impl Freshness {
         if access == MetadataAccess::Cached {
             return Ok(Self::Unchecked);
         }
+
         match namespace.map(|name| frontend.find_namespace(name)) {
             None => {}
             Some(Ok(namespace)) if !namespace.is_deleted() => frontend.admit_to(&namespace)?,
             Some(_) => frontend.wait_for_barrier_turn().await?,
         }
+
         match frontend.metadata().catch_up().await {
             Ok(()) => Ok(Self::Current),
             Err(unavailable) if access == MetadataAccess::Write => Err(unavailable),
@@ -107,9 +110,11 @@ async fn confirm_namespace(frontend: &Frontend, rejection: Rejection) -> Rejecti
     let Some((name, reported_state)) = missing.or_else(wrong_state) else {
         return rejection;
     };
+
     if let Err(unconfirmed) = frontend.catch_up_unadmitted().await {
         return unconfirmed;
     }
+
     let view = frontend.meta();
     let state = view
         .namespace(&name)

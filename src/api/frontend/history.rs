@@ -29,8 +29,8 @@ mod legacy_close;
 use std::future::Future;
 use std::time::Duration;
 
-use bristlecone_base::config::Settings;
 use bristlecone_base::token::{BadToken, Tokens};
+use bristlecone_config::Settings;
 use bristlecone_engine::routing::EventOrder;
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, HistoryPageToken, TaskPaging};
 use bristlecone_proto::node::EventPage;
@@ -573,7 +573,7 @@ fn encode(events: Vec<HistoryEvent>) -> Bytes {
 }
 
 /// Returns the error for a batch that is missing or does not decode.
-fn corrupt_history() -> bristlecone_proto::entity::Rejection {
+pub(super) fn corrupt_history() -> bristlecone_proto::entity::Rejection {
     reply::plain(
         reply::code::DATA_LOSS,
         "a batch of the workflow's history cannot be read",

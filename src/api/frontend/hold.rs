@@ -1,9 +1,10 @@
-//! Decides which calls a held cluster accepts.
+//! Decides which calls a held cluster accepts. A cluster is *held* after a restore, or when an operator has paused it,
+//! and then runs no workflows. `admission.rs` makes this check before it runs a handler.
 //!
 //! # Contract
 //! A held cluster serves reads and rejects the work of applications; [`HoldKind`] says what else it accepts. Polls wait
-//! as usual, and get no tasks but queries. This check only saves work: the shards enforce the hold
-//! (`shard/actor/hold.rs`).
+//! as usual, but receive only query tasks. This check only saves work: the shards enforce the hold
+//! (`shard/actor/acceptance.rs`).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Keeps transient failures from the callers of long polls.
+//! Hides transient failures from the callers of long polls.
 //!
 //! # Contract
 //! An SDK passes the error of a long poll to the application, but repeats a poll that has nothing to report for as long
@@ -6,18 +6,18 @@
 //! wait is over, it returns the RPC's *pending response*, which needs no quorum and says only "ask again". A handler
 //! that hangs is abandoned before the caller's deadline.
 //!
-//! A limit rejects only a new call, which its SDK retries with backoff. A call that has already waited gets the pending
-//! response instead.
+//! A rate or memory limit rejects only a call that has just arrived, which its SDK retries with backoff. A call that
+//! has already waited gets the pending response instead.
 
 mod requests;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::memory::{self, Priority};
-use bristlecone_proto::Message;
+use bristlecone_base::memory;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::reply::{code, is_unavailable};
+use bristlecone_proto::{Message, Priority};
 use bristlecone_runtime::planted;
 use bristlecone_runtime::retry::RetryPolicy;
 use bytes::Bytes;
@@ -36,7 +36,7 @@ const OVERRUN_MAX: Duration = Duration::from_secs(10);
 const OVERRUN_MIN: Duration = Duration::from_secs(1);
 /// A call that is older than this has too little of its SDK's time for retries left to be rejected by a limit.
 const NEW_CALL_AGE_MAX: Duration = Duration::from_secs(5);
-/// How long a call with an unconfirmed API key waits. The caller's next call is authenticated anew.
+/// How long a call with an unconfirmed API key waits. The caller's next call is authenticated again.
 const UNCONFIRMED_WAIT: Duration = Duration::from_secs(2);
 /// The memory tenant of those calls. No namespace has this id.
 const UNCONFIRMED: &str = "unconfirmed";
@@ -115,10 +115,11 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
     mut request: Q,
     handler: impl Fn(Frontend, Call, Q) -> F,
 ) -> Result<Q::Response> {
-    // The console shows an outage to its user, and keeps polling by itself.
-    let wait = request
-        .begin(&frontend, &call)
-        .filter(|_| !call.is_console() && !planted!(WaiterGetsError));
+    let wait = match request.begin(&frontend, &call) {
+        // The console shows an outage to its user, and keeps polling by itself.
+        Some(_) if call.is_console() || planted!(WaiterGetsError) => None,
+        wait => wait,
+    };
     let (until, abandon_at) = match wait {
         None => match call.unconfirmed_key.take() {
             Some(unavailable) => return Err(*unavailable),
@@ -134,7 +135,9 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
             (until, Some(abandon_time(&call, until)))
         }
     };
-    let mut failures = 0;
+
+    let mut retries = RETRY.begin();
+    let mut has_retried = false;
     let failure = loop {
         if let Some(unavailable) = call.unconfirmed_key.take() {
             memory::assign(UNCONFIRMED, Some(Priority::Waiter))?;
@@ -143,6 +146,7 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
                 .await;
             break *unavailable;
         }
+
         let rejection = tokio::select! {
             biased;
             outcome = handler(frontend.clone(), call.clone(), request.clone()) => match outcome {
@@ -152,7 +156,7 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
             rejection = abandoned(&frontend, abandon_at) => rejection,
         };
         let rejection = Box::pin(Freshness::Unchecked.confirm(&frontend, rejection)).await;
-        let has_waited = failures > 0 || call.started.elapsed() > NEW_CALL_AGE_MAX;
+        let has_waited = has_retried || call.started.elapsed() > NEW_CALL_AGE_MAX;
         if let Some(found) = call.progress.found() {
             request.pin(&found);
         }
@@ -162,27 +166,27 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
             code::RESOURCE_EXHAUSTED if has_waited => break rejection,
             _ => return Err(rejection),
         }
-        failures += 1;
+
         // Without a pending response, the error is put off for as long as possible.
-        let is_late = |end: Instant| Instant::now() + RETRY.longest_pause_after(failures) >= end;
+        let is_late = |end: Instant| Instant::now() + retries.longest_next_pause() >= end;
         let can_end = || request.clone().pending(&frontend, call.progress.found()).is_some();
         let should_end = is_late(until) || frontend.health().has_requested_reconnects_since(call.started);
         if is_late(abandon_at.unwrap_or(until).min(call.work_deadline())) || (should_end && can_end()) {
             break rejection;
         }
-        if frontend
-            .unless_draining(sleep(RETRY.pause_after(failures)))
-            .await
-            .is_none()
-        {
+        has_retried = true;
+        if frontend.unless_draining(sleep(retries.next_pause())).await.is_none() {
             break rejection;
         }
     };
+
     let expects_error = until >= call.hard_deadline() && !frontend.is_draining();
-    let pending = request
-        .pending(&frontend, call.progress.found())
-        .filter(|_| !expects_error);
-    let Some(response) = pending else { return Err(failure) };
+    if expects_error {
+        return Err(failure);
+    }
+    let Some(response) = request.pending(&frontend, call.progress.found()) else {
+        return Err(failure);
+    };
     tracing::debug!(
         reason = failure.message,
         "long poll failed; asking the caller to poll again"

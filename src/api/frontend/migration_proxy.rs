@@ -125,9 +125,9 @@ pub(super) async fn serve(
         } else {
             prepared.pending
         };
-        pending = response
-            .filter(|_| until < call.hard_deadline())
-            .map(|response| (until, response));
+        if until < call.hard_deadline() {
+            pending = response.map(|response| (until, response));
+        }
         request = prepared.request;
     } else if rpc.name == layout::HISTORY {
         is_long = false;
@@ -136,7 +136,7 @@ pub(super) async fn serve(
         frontend = frontend.into_long_poll();
     }
     frontend.admit_to(&namespace)?;
-    // The client gets Temporal's token at once, so that it can be pointed there at any time.
+    // The client gets Temporal's token immediately, so that the client can be pointed at Temporal at any time.
     if rpc.name == layout::HISTORY
         && namespace.record.is_forwarded()
         && let Some(page) = tokens::converted_page(&request, frontend.tokens())
@@ -177,6 +177,7 @@ impl Passage {
         // Stale metadata must not cause a final rejection.
         let mut is_current = false;
         let mut was_forwarded = false;
+        let mut retries = RETRY.begin();
         loop {
             // Counted before the phase is read, so that a cutover that has changed the phase waits for this call.
             let is_counted = kind.is_poll() || (kind.is_write() && !may_wait);
@@ -217,7 +218,12 @@ impl Passage {
                 }
                 // A write or an authorized poll is never abandoned: its response may be all that reports its effect.
                 Route::Temporal if kind.is_poll() => {
-                    let counted = counted.filter(|_| is_cutover_requested(&namespace.record));
+                    let counted = if is_cutover_requested(&namespace.record) {
+                        counted
+                    } else {
+                        drop(counted);
+                        None
+                    };
                     tokio::select! {
                         biased;
                         answer = self.exchange(namespace, counted) => answer,
@@ -233,7 +239,7 @@ impl Passage {
             was_forwarded = true;
             let pause = match answer {
                 Answer::Final(Err(rejection)) if self.pending.is_some() && is_unavailable(&rejection) => {
-                    RETRY.pause_after(1)
+                    retries.next_pause()
                 }
                 Answer::Final(outcome) => return outcome.map(Some),
                 Answer::Again => Duration::ZERO,
@@ -297,7 +303,10 @@ impl Passage {
 
     fn route(&self, namespace: &record::Namespace) -> Route {
         // A cutover keeps a schedule's missed times and its jitter in the notes.
-        let has_paused_schedules = namespace.migration.as_ref().is_some_and(|it| it.has_paused_schedules);
+        let has_paused_schedules = namespace
+            .migration
+            .as_ref()
+            .is_some_and(|migration| migration.has_paused_schedules);
         if has_paused_schedules && requests::replaces_notes(self.rpc.name, &self.request) {
             return Route::Queue;
         }
@@ -340,8 +349,8 @@ fn route(namespace: &record::Namespace, kind: WhileMoving, may_wait: bool, call:
             format!("namespace {name} may have moved since this cluster's backup; see `bristlecone migrate status`"),
         )),
         _ if kind == WhileMoving::Unmovable && phase.is_importing() => Route::Refuse(failed_precondition(format!(
-            "namespace {name} is moving here from Temporal, and batch operations, standalone activities and standalone \
-             Nexus operations cannot move with it; start this one after the cutover"
+            "namespace {name} is moving here from Temporal, and batch operations, standalone activities and \
+             standalone Nexus operations cannot move with it; start it after the cutover"
         ))),
         _ if namespace.is_forwarded() || (kind == WhileMoving::Page && phase == Phase::Watching) => Route::Temporal,
         Some(migration) if phase.is_remote() && (kind != WhileMoving::Read || may_wait) => {
@@ -379,7 +388,7 @@ fn is_cutover_requested(namespace: &record::Namespace) -> bool {
     namespace
         .migration
         .as_ref()
-        .and_then(|it| it.cutover.as_ref())
+        .and_then(|migration| migration.cutover.as_ref())
         .is_some_and(|cutover| cutover.finished.is_none())
 }
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bristlecone_base::config::Settings;
 use bristlecone_base::memory;
+use bristlecone_config::Settings;
 use bristlecone_engine::metadata::{NamespaceEntry, SYSTEM_NAMESPACE};
 use bristlecone_machine::{Limits, retention, validate};
 use bristlecone_proto::entity::{EntityId, Rejection};

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::config::Settings;
+use bristlecone_config::Settings;
 use bristlecone_engine::metadata::NamespaceEntry;
 use bristlecone_engine::nexus::server::bad_request;
 use bristlecone_engine::nexus::{
@@ -139,8 +139,8 @@ impl NexusCall {
     /// Resolves the target and admits the request to its namespace. `token` is the callback token of a completion.
     ///
     /// # Errors
-    /// The target does not exist, the caller lacks the write role in its namespace, a limit is reached, the cluster is
-    /// held, or Temporal owns the namespace.
+    /// The target does not exist, the caller does not have the write role in its namespace, a limit is reached, the
+    /// cluster is held, or Temporal owns the namespace.
     pub async fn admit(&self, route: NexusRoute, token: &str) -> NexusResult<Admitted> {
         let while_held = route.row().while_held;
         let admitted = match route {
@@ -327,8 +327,9 @@ impl NexusCall {
             code::NOT_FOUND => HandlerError::new(ErrorType::NotFound, missing),
             code::RESOURCE_EXHAUSTED => HandlerError::exposing(&rejection),
             // The namespace may be restored or undeleted, and an operation's result must not be lost by then.
-            _ if freshness::detail::<NamespaceInvalidStateFailure>(&rejection)
-                .is_some_and(|it| matches!(it.state(), NamespaceState::SoftDeleted | NamespaceState::Deleted)) =>
+            _ if freshness::detail::<NamespaceInvalidStateFailure>(&rejection).is_some_and(|failure| {
+                matches!(failure.state(), NamespaceState::SoftDeleted | NamespaceState::Deleted)
+            }) =>
             {
                 HandlerError::new(ErrorType::Unavailable, "service unavailable")
             }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bristlecone_base::config::TaskType;
+use bristlecone_config::TaskType;
 use bristlecone_engine::metadata::NamespaceEntry;
 use bristlecone_machine::{Limits, validate, versioning};
 use bristlecone_proto::Message;

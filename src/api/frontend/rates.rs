@@ -24,8 +24,8 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use bristlecone_base::config::FrontendSettings;
 use bristlecone_base::rate_limit::{Rate, TokenBucket};
+use bristlecone_config::FrontendSettings;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
@@ -223,7 +223,7 @@ impl Tokens {
 mod tests {
     use std::time::Duration;
 
-    use bristlecone_base::config::DistributedLimit;
+    use bristlecone_config::DistributedLimit;
 
     use super::*;
     use crate::frontend::rpcs::{self, policy};
@@ -240,9 +240,13 @@ mod tests {
     }
 
     fn count(rates: &Rates, level: usize, settings: &FrontendSettings) -> usize {
-        (0..1_000)
-            .filter(|_| rates.admit(Some("n"), Quota::Execution(level), settings, || 3).is_ok())
-            .count()
+        let mut admitted = 0;
+        for _ in 0..1_000 {
+            if rates.admit(Some("n"), Quota::Execution(level), settings, || 3).is_ok() {
+                admitted += 1;
+            }
+        }
+        admitted
     }
 
     #[tokio::test(start_paused = true)]

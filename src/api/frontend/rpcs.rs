@@ -8,10 +8,9 @@ mod tests;
 
 use std::any::Any;
 
-use bristlecone_base::memory::Priority;
 use bristlecone_base::token::Tokens;
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::{API_DESCRIPTORS, Message, Name};
+use bristlecone_proto::{API_DESCRIPTORS, Message, Name, Priority};
 use bytes::Bytes;
 use prost_types::FileDescriptorSet;
 
@@ -56,7 +55,7 @@ pub struct Rpc {
     pub name: &'static str,
     /// How far the method is implemented.
     pub status: RpcStatus,
-    /// The requirement for its callers.
+    /// The permission that its callers need.
     pub requirement: Requirement,
     narrow_role: Option<Roles>,
     audit: Audit,
@@ -136,7 +135,8 @@ pub(super) enum WhileMoving {
     /// Is always served here.
     Local,
     Read,
-    /// Reads a further page, with a token that only Temporal understands. This depends on the request, so no row has it.
+    /// Reads a further page, with a token that only Temporal understands. This depends on the request, so no row of the
+    /// RPC table uses this variant.
     Page,
     /// A poll for a workflow task or a Nexus task.
     Poll,
@@ -166,8 +166,8 @@ impl WhileMoving {
 pub(crate) enum ResponseCost {
     /// By its size, once it is ready. A handler that holds large parts of it while it waits charges those itself.
     Actual,
-    /// This many bytes are charged at admission, which limits how many calls build such a response at once. For an
-    /// RPC, the actual size replaces them.
+    /// This many bytes are charged at admission, which limits how many calls build such a response concurrently. For an
+    /// RPC, the charge is corrected to the actual size once the response is ready.
     Reserved(usize),
 }
 
@@ -181,7 +181,8 @@ impl ResponseCost {
     }
 }
 
-/// How a held cluster treats an RPC that needs the write role in a namespace; see `hold.rs`. It serves all others.
+/// How a held cluster treats an RPC that needs the write role in a namespace; see `hold.rs`. A held cluster serves all
+/// other RPCs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WhileHeld {
     /// The default, for the work of applications.

@@ -3,11 +3,11 @@
 //! # Contract
 //! `screen/fields.txt` has a decision for every field of every request. [`Findings`] collects the fields that are not
 //! simply honored, during the pass that checks a request's shape. Once the call is authorized, [`Frontend::screen`]
-//! rejects it, or counts and logs them.
+//! either rejects the call, or counts and logs those fields.
 //!
-//! Nothing is known about a field that the descriptors lack. Current SDKs often send such fields to older servers, so
-//! they are rejected only in the calls that the table marks as `strict`: those that change configuration. The
-//! same goes for the admin calls that change something.
+//! A field is *unknown* if it is not in the protobuf descriptors that this server was built with. Current SDKs often
+//! send such fields to older servers, so they are rejected only in the calls that the table marks as `strict`: those
+//! that change configuration. The same goes for the admin calls that change something.
 
 mod table;
 
@@ -27,7 +27,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(600);
 /// The name under which unknown parameters of an HTTP request are counted.
 const QUERY_STRING: &str = "query string";
 
-/// The fields of one request that the server does not act on. Each appears once, so its size is bounded by the table.
+/// The fields of one request that the server does not act on. Each appears once, so `fields.txt` bounds their number.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
     rules: Vec<&'static Rule>,
@@ -91,10 +91,11 @@ impl Screen for Findings {
             }
             return;
         }
-        let Some(rule) = TABLE.rule(field.message, field.number).filter(|_| !field.is_empty()) else {
-            return;
-        };
-        if !self.rules.iter().any(|known| std::ptr::eq(*known, rule)) {
+
+        if let Some(rule) = TABLE.rule(field.message, field.number)
+            && !field.is_empty()
+            && !self.rules.iter().any(|known| std::ptr::eq(*known, rule))
+        {
             self.rules.push(rule);
         }
     }
@@ -106,9 +107,10 @@ impl Frontend {
     /// # Errors
     /// `INVALID_ARGUMENT` if the request has a field that the table rejects, or is strict and has an unknown field.
     pub(super) fn screen(&self, findings: Findings, (package, name): (&str, &str), call: Screened<'_>) -> Result<()> {
-        let is_marked_strict = || MessageType::named(package, name).is_some_and(|it| TABLE.is_strict(it));
+        let is_marked_strict = || MessageType::named(package, name).is_some_and(|message| TABLE.is_strict(message));
         let is_strict = !findings.unknown.is_empty() && (call.is_strict || is_marked_strict());
         self.report_unknown(&findings, is_strict, call)?;
+
         for rule in findings.rules {
             let field = rule.name.as_str();
             match rule.treatment {

@@ -1,4 +1,5 @@
-//! Load shedding for starts: counts those in flight per namespace and predicts how long another would wait.
+//! Load shedding for start requests: counts each namespace's starts in flight, and predicts how long a new start would
+//! wait. `context.rs` rejects the start if that is too long.
 //!
 //! # Contract
 //! Under overload, a start request may wait in many places: for a thread, on the way to another node, in a mailbox, or

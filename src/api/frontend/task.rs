@@ -63,7 +63,9 @@ impl Frontend {
         let migration = meta
             .namespace_by_id(namespace_id)
             .and_then(|entry| entry.record.migration.as_ref());
-        migration.is_some_and(|it| token_keys::accepts_tokens_from(&meta.cluster, it.takeover_time, self.wall()))
+        migration.is_some_and(|migration| {
+            token_keys::accepts_tokens_from(&meta.cluster, migration.takeover_time, self.wall())
+        })
     }
 
     fn has_migrated(&self, namespace_id: &str) -> bool {

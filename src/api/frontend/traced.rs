@@ -189,7 +189,9 @@ impl<'a> Task<'a> {
         let Some(parent) = parent else { return };
         let span = parent.child("task dispatch", SpanKind::Internal, start);
         self.describe(&span);
-        if let Some(poll) = poll.filter(|_| self.cause.is_some()) {
+        if self.cause.is_some()
+            && let Some(poll) = poll
+        {
             span.link_to(poll);
         }
     }
@@ -252,12 +254,10 @@ fn started_run(response: &dyn Any) -> Option<&str> {
 
 /// Returns the header with which a run was started, if this is its first workflow task.
 fn start_header(task: &PollWorkflowTaskQueueResponse) -> Option<&Header> {
-    let first = task
-        .history
-        .as_ref()?
-        .events
-        .first()
-        .filter(|_| task.previous_started_event_id == 0)?;
+    if task.previous_started_event_id != 0 {
+        return None;
+    }
+    let first = task.history.as_ref()?.events.first()?;
     match first.attributes.as_ref()? {
         Attributes::WorkflowExecutionStartedEventAttributes(started) => started.header.as_ref(),
         _ => None,

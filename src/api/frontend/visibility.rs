@@ -93,10 +93,10 @@ impl Frontend {
         // As in Temporal, a full page always has a next page, which may be empty.
         let is_full = page.is_truncated || page.rows.len() >= rows_max as usize;
         let rows = page.rows;
-        let after = rows
-            .last()
-            .filter(|_| is_full)
-            .map_or(page.horizon, |last| last.sort_key.clone());
+        let after = match rows.last() {
+            Some(last) if is_full => last.sort_key.clone(),
+            _ => page.horizon,
+        };
         let token = ListPageToken {
             after,
             namespace_id: namespace.id.clone(),

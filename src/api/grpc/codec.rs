@@ -78,7 +78,8 @@ async fn exchange(
     handle: Handle,
 ) -> Result<http::Response<Body>, Status> {
     let encoding = encoding_of(request.headers())?;
-    // As on Temporal, a client asks for compression by using it. Many more accept it than would gain from it.
+    // As on Temporal, a client asks for compression by using it. `grpc-accept-encoding` is not enough, because many
+    // clients that send it would gain nothing from compression.
     let may_compress = encoding == Encoding::Gzip && accepts_gzip(request.headers());
     let body = request.into_body().collect().await?.to_bytes();
     let response = handle(unframe(body, encoding, bytes_max)?);
@@ -147,8 +148,8 @@ fn unframe(body: Bytes, encoding: Encoding, bytes_max: usize) -> Result<Bytes, S
     }
 }
 
-/// Reads the output of `decoder`, whose input has `compressed_bytes`. Any number of calls may do so at once, so they
-/// are charged as they go. The charge never exceeds that for the decoded request, which replaces it.
+/// Reads the output of `decoder`, whose input has `compressed_bytes`. Any number of calls may do so concurrently, so
+/// they are charged as they go. The charge never exceeds that for the decoded request, which replaces it.
 fn decompress(mut decoder: impl Read, compressed_bytes: usize, bytes_max: usize) -> Result<Bytes, Status> {
     let step = CHARGE_STEP_BYTES.min(bytes_max + 1);
     let mut work = move || -> Result<Bytes, Status> {
@@ -216,7 +217,8 @@ fn gzip(message: &[u8]) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_base::memory::{Budget, CallMemory, Plan, Priority, Tenant};
+    use bristlecone_base::memory::{Budget, CallMemory, Plan, Tenant};
+    use bristlecone_proto::Priority;
     use http_body_util::Full;
     use tonic::Code;
 

@@ -5,10 +5,10 @@ use std::convert::Infallible;
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll};
 
-use bristlecone_base::memory::{Account, Charge, Exhausted, Priority, Tenant};
+use bristlecone_base::memory::{Account, Charge, Exhausted, Tenant};
 use bristlecone_base::tls::{Listener, Port};
 use bristlecone_migrate::temporal;
-use bristlecone_proto::OWN_DESCRIPTORS;
+use bristlecone_proto::{OWN_DESCRIPTORS, Priority};
 use futures::future::{BoxFuture, Shared};
 use futures::{FutureExt, StreamExt};
 use http_body_util::{BodyExt, BodyStream, Full, StreamBody};
@@ -142,7 +142,7 @@ impl ApiService {
         };
         let is_reserved = request.extensions().get::<Client>().is_some_and(Client::is_reserved);
         if is_reserved && !endpoint.rpc().is_for_operators() {
-            let message = "this node has reached its connection limit; retry on another";
+            let message = "this node has reached its connection limit; retry on another node";
             return tonic::Status::unavailable(message).into_http();
         }
         let polls_end = request.extensions().get::<Client>().and_then(Client::polls_end);
@@ -203,7 +203,11 @@ impl ApiService {
         } else {
             upload::receive_plain(&self.uploads, request, bytes_max).await?
         };
-        let running = client.filter(|_| !is_stream).map(|client| client.begin_call(sender));
+        let running = if is_stream {
+            None
+        } else {
+            client.map(|client| client.begin_call(sender))
+        };
         let account = if is_stream { &budget.requests } else { &budget.responses };
         let charge = charge_response(account, route, sender, connection, running.as_ref());
         let charge = charge.map_err(|exhausted| status::of(exhausted.into()))?;
@@ -284,8 +288,8 @@ pub(crate) fn request_bytes_max(call: &AdmittedCall, extra_bytes: usize) -> usiz
         .unwrap_or(codec::REQUEST_BYTES_MAX + extra_bytes)
 }
 
-/// Charges the response to a call of an auxiliary service, which its client may leave unread. More connections get
-/// neither anonymous callers nor a tenant a larger share.
+/// Charges the response to a call of an auxiliary service, which its client may leave unread. Neither anonymous callers
+/// nor a tenant can get a larger share of memory by opening more connections.
 ///
 /// A connection's only call is free, so that a load balancer's health check succeeds even when its share is used up.
 fn charge_response(

@@ -1,4 +1,5 @@
-//! Answers calls of Temporal's internal admin service, which `tdbg` and `tctl admin` use, with what replaces them here.
+//! Answers calls of Temporal's internal admin service, which `tdbg` and `tctl admin` use, with an error that names the
+//! equivalent command for this server.
 
 use tonic::Status;
 
@@ -89,6 +90,6 @@ pub(super) fn refusal(path: &str) -> Option<Status> {
     let known = REPLACEMENTS.iter().find(|(methods, _)| methods.contains(&method));
     let advice = known.map_or(REPLICATION, |(_, advice)| *advice);
     Some(Status::unimplemented(format!(
-        "this server is Bristlecone, which lacks Temporal's admin service: {advice}"
+        "this server is Bristlecone, which does not have Temporal's admin service: {advice}"
     )))
 }

@@ -45,7 +45,10 @@ pub(super) fn served_descriptors(has_test_service: bool) -> Cow<'static, [u8]> {
 impl TestCall {
     /// Returns the call that a request for `route` makes, or `None` if it is not for this node's test service.
     pub fn of(frontend: &Frontend, route: &Route) -> Option<Self> {
-        let clock = Arc::clone(frontend.test_clock().filter(|_| route.method.service == TEST_SERVICE)?);
+        if route.method.service != TEST_SERVICE {
+            return None;
+        }
+        let clock = Arc::clone(frontend.test_clock()?);
         Some(Self {
             frontend: frontend.clone(),
             clock,

@@ -31,14 +31,14 @@ use crate::frontend::{Call, Result, encoded, errors};
 
 /// A service that sends every request to the same handler.
 #[derive(Clone)]
-struct Probe {
+struct TestService {
     meter: Arc<Meter>,
     bytes_max: usize,
     /// Receives a message when the handler starts waiting and another when it is canceled.
     waiting: mpsc::UnboundedSender<&'static str>,
 }
 
-impl tower::Service<http::Request<Body>> for Probe {
+impl tower::Service<http::Request<Body>> for TestService {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<'static, std::result::Result<Self::Response, Infallible>>;
@@ -117,12 +117,12 @@ async fn client() -> WorkflowServiceClient<Channel> {
 async fn client_of(waiting: mpsc::UnboundedSender<&'static str>, bytes_max: usize) -> WorkflowServiceClient<Channel> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("it is bound");
-    let probe = Probe {
+    let test_service = TestService {
         meter: Arc::new(Meter::new("Probe")),
         bytes_max,
         waiting,
     };
-    tokio::spawn(Server::builder().serve_with_incoming(probe, TcpListenerStream::new(listener)));
+    tokio::spawn(Server::builder().serve_with_incoming(test_service, TcpListenerStream::new(listener)));
     WorkflowServiceClient::connect(format!("http://{address}"))
         .await
         .expect("it listens")

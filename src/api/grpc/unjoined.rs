@@ -1,9 +1,9 @@
 //! The API port of a node that has not finished starting, typically because it has not joined a cluster yet.
 //!
 //! # Contract
-//! Health checks get `NOT_SERVING`. `JoinNode` is served if the node is waiting for a seed, and `StandbyStatus` and
-//! `PromoteStandby` if it is a standby. Those are authorized. Every other call fails with `UNAVAILABLE` and the reason
-//! that `/readyz` gives to any caller.
+//! Health checks get `NOT_SERVING`. `JoinNode` is served if the node is waiting for a seed (the address of a cluster
+//! member), and `StandbyStatus` and `PromoteStandby` if it is a standby. These three calls need authorization as usual.
+//! Every other call fails with `UNAVAILABLE` and the reason that `/readyz` gives to any caller.
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock, Weak};

@@ -146,7 +146,9 @@ impl Api {
             polls_end,
             ..headers::metadata(&forwarded)
         };
-        if let Some(timeout) = header(request.head, "grpc-timeout").filter(|_| metadata.timeout.is_none()) {
+        if metadata.timeout.is_none()
+            && let Some(timeout) = header(request.head, "grpc-timeout")
+        {
             return Err(invalid_argument(format!("invalid grpc-timeout: {timeout:.32}")));
         }
         let admission = endpoint
@@ -212,18 +214,24 @@ impl Request<'_> {
 fn find_route(head: &Parts, has_form: bool) -> Result<Match<'_>> {
     let routes = Routes::get();
     let path = head.uri.path();
-    let overridden = header(head, "x-http-method-override").filter(|_| has_form);
+    let overridden = if has_form {
+        header(head, "x-http-method-override")
+    } else {
+        None
+    };
     let overridden = overridden.and_then(|method| method.to_ascii_uppercase().parse::<Method>().ok());
-    let found = routes.find(overridden.as_ref().unwrap_or(&head.method), path);
-    found
-        .or_else(|| routes.find(&Method::GET, path).filter(|_| has_form))
-        .ok_or_else(|| {
-            if routes.has_path(path) {
-                plain(code::UNIMPLEMENTED, "Method Not Allowed")
-            } else {
-                plain(code::NOT_FOUND, "Not Found")
-            }
-        })
+    let mut found = routes.find(overridden.as_ref().unwrap_or(&head.method), path);
+    if has_form && found.is_none() {
+        found = routes.find(&Method::GET, path);
+    }
+
+    found.ok_or_else(|| {
+        if routes.has_path(path) {
+            plain(code::UNIMPLEMENTED, "Method Not Allowed")
+        } else {
+            plain(code::NOT_FOUND, "Not Found")
+        }
+    })
 }
 
 /// Returns the format that the query string or the `Accept` header selects for the response.

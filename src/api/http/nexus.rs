@@ -4,11 +4,12 @@
 
 use std::sync::Arc;
 
-use bristlecone_base::memory::{self, CallMemory, Priority};
+use bristlecone_base::memory::{self, CallMemory};
 use bristlecone_base::prometheus::Namespace;
 use bristlecone_base::traces::{self, Span, attribute, propagation};
 use bristlecone_engine::nexus::server::{self, bad_request};
 use bristlecone_engine::nexus::{BODY_BYTES_MAX, Completion, ErrorType, HandlerError, Reply, header, link, payload};
+use bristlecone_proto::Priority;
 use bristlecone_proto::temporal::api::nexus::v1::request::Variant;
 use bytes::Bytes;
 use http::Response;

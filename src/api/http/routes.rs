@@ -11,7 +11,7 @@ use prost_reflect::{MethodDescriptor, ServiceDescriptor};
 use crate::frontend::rpcs::{ADMIN_SERVICE, OPERATOR_SERVICE, WORKFLOW_SERVICE};
 
 /// One line for each annotation: the RPC, the method and the path. The descriptors that `temporalio-protos` compiles
-/// lack all options, so `cluster-tests/tidy` generates this list from that crate's `.proto` files.
+/// contain no options, so `cluster-tests/tidy` generates this list from that crate's `.proto` files.
 const ANNOTATIONS: &str = include_str!("routes.txt");
 const METHODS: [Method; 3] = [Method::GET, Method::POST, Method::DELETE];
 

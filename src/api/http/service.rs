@@ -71,7 +71,9 @@ impl HttpService {
 
     async fn respond(&self, head: &Parts, transfer: &mut Transfer) -> Result<http::Response<Bytes>, Rejection> {
         browsers::check(head, &self.frontend.settings().http.allowed_hosts, self.is_local_only)?;
-        if let Some(version) = Version::at(head.uri.path()).filter(|_| head.method == http::Method::GET) {
+        if head.method == http::Method::GET
+            && let Some(version) = Version::at(head.uri.path())
+        {
             self.frontend
                 .admit_route(&routes::OPENAPI, Origin::of(&head.headers, &head.extensions))
                 .await?;

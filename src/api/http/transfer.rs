@@ -1,4 +1,4 @@
-//! Moves the bodies of one request and its response, within the memory budget.
+//! Receives the body of one HTTP request and sends the body of its response, within the memory budget.
 
 use std::sync::Arc;
 

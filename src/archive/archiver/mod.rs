@@ -1,5 +1,9 @@
 //! Uploads the closed runs of the shards that this node leads to their namespaces' archives.
 //!
+//! A closed run is *due* until it has been archived. Its shard stores a *due row* for it, so a new leader can continue
+//! the work. A run becomes due a second time when it *expires* at the end of its retention: the archiver then checks
+//! the archive's copy before the cluster's copy is purged. Each node runs one [`Archiver`].
+//!
 //! # Contract
 //! Each shard has one *worker* for each namespace with due runs, so a slow store delays only its own namespaces. A
 //! worker repeats a *round* for a batch of runs. Uploads are idempotent, and all progress is in the shard's rows.
@@ -9,7 +13,7 @@
 //! | Look for each expired run in the archive | The runs are still due. The next leader looks again |
 //! | Upload each history | The runs are still due. The next leader replaces the objects with equal ones |
 //! | Upload the visibility records, together | Likewise. The records may be stored twice, which readers ignore |
-//! | Send `Archived` for each run | The runs are done. Those that have expired are purged |
+//! | Send `Archived` for each run | The runs are done. Expired runs are purged |
 //!
 //! The archiver reads the store directly, on blocking threads. Only `Archived` passes through the shard's actor.
 
@@ -21,8 +25,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::memory::{Charge, Priority, Tenant};
+use bristlecone_base::memory::{Charge, Tenant};
 use bristlecone_engine::shard::{DueRuns, Shard, ShardContext, Shards};
+use bristlecone_proto::Priority;
 use bristlecone_proto::record::Namespace;
 use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_storage::state::{Error, StateStore};
@@ -39,9 +44,9 @@ use crate::locations::ArchiveLocations;
 
 /// Pause before a failed scan for due rows is repeated.
 const SCAN_RETRY: RetryPolicy = RetryPolicy::constant("archival_scan", Duration::from_secs(1));
-/// How often a charge that is waiting for memory checks whether it fits.
+/// How often an upload that is waiting for memory checks whether enough is free.
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// An upload is *oversized* if it needs more than the account's capacity divided by this.
+/// An upload is *oversized* if it needs more than the capacity of the `archival` memory account divided by this.
 const OVERSIZED_DIVISOR: usize = 4;
 
 /// The background job that archives closed runs.
@@ -50,7 +55,8 @@ pub struct Archiver {
     ctx: Arc<ShardContext>,
     shards: Shards,
     locations: Arc<ArchiveLocations>,
-    /// The version of each namespace that this process last described in its archive, by namespace id and URI.
+    /// The version of each namespace whose description (its name and search attributes) this process last wrote to the
+    /// archive, by namespace id and URI.
     described: Mutex<BTreeMap<(String, String), u64>>,
     /// Admits one oversized upload at a time.
     oversized: Semaphore,
@@ -63,7 +69,7 @@ struct Reservation<'a> {
 }
 
 impl Archiver {
-    /// Creates the job of the node whose shards share `ctx`.
+    /// Creates the archiver for a node's shards.
     pub fn new(ctx: Arc<ShardContext>, shards: Shards, locations: Arc<ArchiveLocations>) -> Self {
         Self {
             ctx,
@@ -74,7 +80,8 @@ impl Archiver {
         }
     }
 
-    /// Archives for each epoch that [`ShardContext::archiver`] announces, until the node stops.
+    /// Runs until the node stops. Whenever a shard begins an epoch on this node, [`ShardContext::archiver`] sends a
+    /// message to `epochs`, and a task then archives that shard's runs until the epoch ends.
     pub fn run(self, mut epochs: mpsc::UnboundedReceiver<Arc<DueRuns>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let archiver = Arc::new(self);
@@ -82,6 +89,7 @@ impl Archiver {
                 .ctx
                 .tasks
                 .spawn(Arc::clone(&archiver.locations).probe_default());
+
             while let Some(due_runs) = epochs.recv().await {
                 let Some(shard) = archiver.shards.get(due_runs.group_id) else {
                     continue;
@@ -115,6 +123,7 @@ impl Archiver {
             }
         }
         due_runs.set_complete();
+
         let mut workers = FuturesUnordered::new();
         loop {
             tokio::select! {
@@ -142,11 +151,12 @@ impl Archiver {
             .inspect_err(|error| self.ctx.read_failures.report(error))
     }
 
-    /// Opens a namespace's archive at `uri`, and describes the namespace there if it has changed.
+    /// Opens a namespace's archive at `uri`, and writes the namespace's description there if it has changed.
     async fn open(&self, namespace: &Namespace, uri: &str) -> crate::Result<Archive> {
         let store = self.locations.open(uri, &namespace.id).await?;
         let keys = self.locations.keys();
         let archive = Archive::new(store, self.ctx.tasks.clone(), &namespace.id).with_keys(keys);
+
         let key = (namespace.id.clone(), uri.to_owned());
         let is_described = self.described.lock().get(&key) == Some(&namespace.version);
         if !is_described {
@@ -159,8 +169,9 @@ impl Archiver {
         Ok(archive)
     }
 
-    /// Makes the next [`Archiver::open`] describe the namespace again. That small write tests a store that has failed,
-    /// so retries do not hold memory, or the turn for oversized uploads, while they wait for a store that hangs.
+    /// Makes the next [`Archiver::open`] write the namespace's description again. After a failure, this small write
+    /// tests the store before any upload reserves memory. A store that hangs therefore ties up neither memory nor the
+    /// permit for oversized uploads.
     fn forget_description(&self, namespace_id: &str) {
         self.described
             .lock()
@@ -172,7 +183,7 @@ impl Archiver {
     /// A URI gets only a share of the account, so a store that hangs leaves room for the others. A history may be
     /// larger than the whole account, so oversized uploads are limited by their number instead.
     async fn reserve(&self, uri: &str, bytes: usize) -> Reservation<'_> {
-        // The rows, and the object that is built from them.
+        // An upload holds both the rows and the object that is built from them.
         let bytes = bytes.saturating_mul(2);
         let account = &self.ctx.memory.archival;
         let bytes_max = account.capacity() / OVERSIZED_DIVISOR;
@@ -181,6 +192,7 @@ impl Archiver {
         } else {
             None
         };
+
         loop {
             if let Ok(charge) = account.try_charge(Tenant::of(uri), bytes.min(bytes_max), Priority::Normal) {
                 return Reservation {

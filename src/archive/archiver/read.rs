@@ -1,4 +1,8 @@
-//! Reads due rows, and the rows of the runs that they name. Every function blocks on the disk.
+//! The archiver's reads of the state store: the *due rows*, which list the runs that wait to be archived, and the
+//! histories and visibility records of those runs. Every function blocks on the disk.
+//!
+//! Within a slot and namespace, due rows are sorted by the time at which the run became due. A *floor* is a lower bound
+//! on those times, and tells a scan where to start.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -15,7 +19,7 @@ use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Limit, Read, StateStore};
 use bytes::Bytes;
 
-/// Slots that one call of [`summarize`] covers, so that a large backlog does not hold a thread for long.
+/// Slots that a single call of [`summarize`] covers, so that a large backlog does not hold a thread for long.
 const CHUNK_SLOTS: Slot = 64;
 
 /// A run that is due for archival.

@@ -1,9 +1,10 @@
-//! One round: uploads a batch of due runs, and tells the shard which of them are archived.
+//! One round of the archiver: uploads a batch of runs that are due for archival, and tells the shard which of them are
+//! now archived. `worker.rs` decides when a round begins.
 //!
 //! # Contract
-//! Each run passes through the steps until one fails for it. No run is reported as archived unless the store has
-//! acknowledged every part that the report names. Once the store has failed, no further history is uploaded, but the
-//! runs that are that far are still completed.
+//! Each run passes through the steps until a step fails for it. A run is reported as archived only if the store has
+//! acknowledged every part (history, visibility record) that the report names. After the store has failed, no further
+//! history is uploaded. Runs whose history is already uploaded still go through the remaining steps.
 
 mod expired;
 
@@ -95,20 +96,25 @@ impl<'a> Round<'a> {
                 None => self.block(&run, "its state or its visibility record cannot be read"),
             }
         }
+
         if !planted!(ArchiveNotChecked) {
             candidates = self.check_expired(candidates).await;
         }
         candidates = self.skip_deleted(candidates).await;
+
         if self.wanted.history {
             candidates = self.upload_histories(candidates).await;
         }
         if self.wanted.visibility {
             candidates = self.upload_records(candidates).await;
         }
-        let may_purge = candidates.iter().any(|it| it.closed.is_expired) && self.may_purge().await;
+
+        let has_expired_runs = candidates.iter().any(|candidate| candidate.closed.is_expired);
+        let may_purge = has_expired_runs && self.may_purge().await;
         stream::iter(candidates)
             .for_each_concurrent(REPORTS_MAX, |candidate| self.report(candidate, may_purge))
             .await;
+
         if self.is_delayed() {
             self.archiver.forget_description(&self.namespace.id);
         }
@@ -116,13 +122,16 @@ impl<'a> Round<'a> {
     }
 
     async fn upload_histories(&self, candidates: Vec<Candidate>) -> Vec<Candidate> {
-        let (mut done, missing): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|it| it.closed.archived.history);
+        let (mut done, missing): (Vec<_>, Vec<_>) = candidates
+            .into_iter()
+            .partition(|candidate| candidate.closed.archived.history);
         let Some(archive) = self.open(&self.namespace.history_archival_uri, &missing).await else {
             return done;
         };
+
         let archive = &archive;
         let mut uploads = stream::iter(missing)
-            .map(|it| self.upload_history(archive, it))
+            .map(|candidate| self.upload_history(archive, candidate))
             .buffer_unordered(UPLOADS_MAX);
         while let Some(uploaded) = uploads.next().await {
             done.extend(uploaded);
@@ -161,6 +170,7 @@ impl<'a> Round<'a> {
             self.delay(run, "");
             return None;
         }
+
         let namespace_id = self.namespace.id.clone();
         let owned = run.clone();
         let first = upload.next_event_id();
@@ -175,6 +185,7 @@ impl<'a> Round<'a> {
             self.block(run, "the end of its history is missing");
             return None;
         }
+
         match archive.write_part(upload, batches, is_last).await {
             Ok(bytes) => self.count("archival_bytes", bytes),
             Err(_) if planted!(FailedUploadIgnored) => {}
@@ -195,13 +206,15 @@ impl<'a> Round<'a> {
     }
 
     async fn upload_records(&self, candidates: Vec<Candidate>) -> Vec<Candidate> {
-        let (mut done, mut missing): (Vec<_>, Vec<_>) =
-            candidates.into_iter().partition(|it| it.closed.archived.visibility);
+        let (mut done, mut missing): (Vec<_>, Vec<_>) = candidates
+            .into_iter()
+            .partition(|candidate| candidate.closed.archived.visibility);
         let uri = &self.namespace.visibility_archival_uri;
         let Some(archive) = self.open(uri, &missing).await else {
             return done;
         };
-        missing.sort_by_key(|it| it.closed.close_time);
+
+        missing.sort_by_key(|candidate| candidate.closed.close_time);
         while !missing.is_empty() {
             let (length, bytes) = first_batch(&missing);
             let batch: Vec<Candidate> = missing.drain(..length).collect();
@@ -210,7 +223,10 @@ impl<'a> Round<'a> {
             match self.upload_batch(&archive, &batch).await {
                 Ok(uploaded) => done.extend(uploaded),
                 Err(error) => {
-                    batch.iter().chain(&missing).for_each(|it| self.delay(&it.run, &error));
+                    batch
+                        .iter()
+                        .chain(&missing)
+                        .for_each(|candidate| self.delay(&candidate.run, &error));
                     break;
                 }
             }
@@ -221,11 +237,12 @@ impl<'a> Round<'a> {
     /// Uploads the records of `batch`, and returns the runs that had one.
     async fn upload_batch(&self, archive: &Archive, batch: &[Candidate]) -> anyhow::Result<Vec<Candidate>> {
         let namespace_id = self.namespace.id.clone();
-        let runs: Vec<_> = batch.iter().map(|it| it.run.clone()).collect();
+        let runs: Vec<_> = batch.iter().map(|candidate| candidate.run.clone()).collect();
         let found = self
             .archiver
             .read(move |store| read::records(store, &namespace_id, &runs))
             .await?;
+
         let (records, mut uploaded) = self.records_of(batch, found);
         let (bytes, mut keys) = archive
             .write_records(&self.namespace.search_attributes, records)
@@ -258,6 +275,7 @@ impl<'a> Round<'a> {
             .restore
             .as_ref()
             .map_or(0, |restore| restore.timeline);
+
         let mut records = Vec::new();
         let mut uploaded = Vec::new();
         // The records could be read when the round began, so a run without one was deleted meanwhile.
@@ -319,7 +337,7 @@ impl<'a> Round<'a> {
                 self.outcome.lock().finished += 1;
                 self.count("archival_runs", closed.is_uploaded.into());
             }
-            Err(CallError::Quarantined(reason)) => self.block(&run, format!("it is quarantined: {reason}")),
+            Err(CallError::Quarantined(reason)) => self.block(&run, format!("the workflow is quarantined: {reason}")),
             Err(error) => self.delay(&run, format!("cannot record the upload: {error}")),
         }
     }
@@ -331,7 +349,11 @@ impl<'a> Round<'a> {
         }
         let opened = self.archiver.open(self.namespace, uri).await;
         opened
-            .inspect_err(|error| candidates.iter().for_each(|it| self.delay(&it.run, error)))
+            .inspect_err(|error| {
+                for candidate in candidates {
+                    self.delay(&candidate.run, error);
+                }
+            })
             .ok()
     }
 
@@ -385,8 +407,8 @@ fn first_batch(candidates: &[Candidate]) -> (usize, usize) {
     let mut length = 0;
     let mut bytes = 0;
     for candidate in candidates {
-        length = length + 1;
-        bytes = bytes + candidate.closed.record_bytes;
+        length += 1;
+        bytes += candidate.closed.record_bytes;
         if bytes >= RECORDS_BYTES {
             break;
         }

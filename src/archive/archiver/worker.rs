@@ -1,16 +1,17 @@
-//! Paces the rounds of one namespace in one shard.
+//! Decides when the archiver runs a round of uploads (`round.rs`). There is one worker for each shard and namespace
+//! with runs that wait to be archived.
 //!
 //! # Contract
 //! A round begins when the oldest run has waited for the configured delay, or when a full batch is due. While the store
-//! fails, rounds back off and have few runs, so an outage costs almost nothing. A run with a problem of its own is
-//! set aside for a while, and does not delay the runs behind it.
+//! is failing, rounds back off and try only a few runs, so an outage costs almost nothing. A run that fails for a
+//! reason of its own, such as a corrupt history, is set aside for a while so that it does not delay the others.
 
 use std::time::Duration;
 
 use bristlecone_base::prometheus;
 use bristlecone_engine::shard::{DueRuns, Floors, Shard};
 use bristlecone_runtime::UnixNanos;
-use bristlecone_runtime::retry::RetryPolicy;
+use bristlecone_runtime::retry::{Retries, RetryPolicy};
 use tokio::time::{Instant, sleep};
 
 use super::round::{Outcome, Round, Unfinished};
@@ -32,8 +33,9 @@ pub(super) struct Worker<'a> {
     shard: &'a Shard,
     due_runs: &'a DueRuns,
     namespace_id: String,
-    /// How many consecutive rounds have failed for all their runs.
-    failures: u32,
+    /// Whether the last round failed for all its runs.
+    is_failing: bool,
+    retries: Retries,
     /// The runs that are set aside, and until when.
     blocked: Unfinished,
     blocked_until: Option<Instant>,
@@ -47,7 +49,8 @@ impl<'a> Worker<'a> {
             shard,
             due_runs,
             namespace_id,
-            failures: 0,
+            is_failing: false,
+            retries: RETRY.begin(),
             blocked,
             blocked_until: None,
         }
@@ -64,12 +67,11 @@ impl<'a> Worker<'a> {
             match self.due_runs.oldest(&self.namespace_id) {
                 None if self.blocked_until.is_none() && self.due_runs.release(&self.namespace_id) => return,
                 Some(oldest) if !self.is_held() => {
-                    sleep(if self.failures > 0 {
-                        RETRY.pause_after(self.failures)
+                    if self.is_failing {
+                        self.retries.pause().await;
                     } else {
-                        self.delay(oldest)
-                    })
-                    .await;
+                        sleep(self.delay(oldest)).await;
+                    }
                     self.round().await;
                 }
                 _ => self.idle().await,
@@ -86,7 +88,8 @@ impl<'a> Worker<'a> {
                 .is_some_and(|entry| entry.is_held())
     }
 
-    /// Pauses. If a run is deleted meanwhile, it may be the one that was set aside, so those are tried again.
+    /// Pauses. If a run is deleted meanwhile, the runs that were set aside are tried again, because the deleted run may
+    /// have been one of them.
     async fn idle(&mut self) {
         let runs = self.due_runs.runs(&self.namespace_id);
         sleep(IDLE_PAUSE).await;
@@ -143,7 +146,7 @@ impl<'a> Worker<'a> {
     /// Archives the first runs at `floors`. Returns the floors of the runs that it did not try, and its outcome.
     async fn archive(&self, floors: Floors) -> anyhow::Result<(Floors, Outcome)> {
         let namespace_id = self.namespace_id.clone();
-        let limit = if self.failures > 0 { RUNS_IN_BACKOFF } else { RUNS_MAX };
+        let limit = if self.is_failing { RUNS_IN_BACKOFF } else { RUNS_MAX };
         let (runs, rest) = self
             .archiver
             .read(move |store| read::due_runs(store, &namespace_id, &floors, limit))
@@ -185,12 +188,15 @@ impl<'a> Worker<'a> {
         if !blocked.is_empty() {
             tracing::warn!(namespace, group, error = blocked, "failed to archive a run; will retry");
         }
-        match (self.failures, delayed) {
-            (1.., "") => tracing::info!(namespace, group, "archival has resumed"),
-            (0, "") | (1.., _) => {}
-            (0, error) => tracing::warn!(namespace, group, error, "archival failed; will retry"),
+        match (self.is_failing, delayed) {
+            (true, "") => tracing::info!(namespace, group, "archival has resumed"),
+            (false, "") | (true, _) => {}
+            (false, error) => tracing::warn!(namespace, group, error, "archival failed; will retry"),
         }
-        let has_failed = !delayed.is_empty() && outcome.finished == 0;
-        self.failures = if has_failed { self.failures.saturating_add(1) } else { 0 };
+
+        self.is_failing = !delayed.is_empty() && outcome.finished == 0;
+        if !self.is_failing {
+            self.retries.reset();
+        }
     }
 }

@@ -48,7 +48,8 @@ async fn listed(fixture: &Fixture) -> Vec<Run> {
 #[tokio::test(start_paused = true)]
 async fn an_interrupted_deletion_loses_no_other_run_and_can_be_repeated() {
     for allowed in 0.. {
-        let ((fixture, [deleted, kept @ ..]), mut requests) = (archived().await, 0..);
+        let (fixture, [deleted, kept @ ..]) = archived().await;
+        let mut requests = 0..;
         fixture
             .blobs
             .set_faults(move |_| (requests.next() >= Some(allowed)).then_some(Fault::Deny));

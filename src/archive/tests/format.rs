@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bristlecone_objects::Object;
-use bristlecone_proto::archive::Batches;
+use bristlecone_proto::archive::{Batches, HistoryHeader, header};
 use bristlecone_proto::record::Namespace;
 use bytes::Bytes;
 
@@ -191,7 +191,8 @@ async fn damage_with_valid_checksums_causes_no_panic() {
 
 #[tokio::test]
 async fn an_object_under_another_name_is_rejected() {
-    let (fixture, (_, object)) = (golden_archive(), golden_history());
+    let fixture = golden_archive();
+    let (_, object) = golden_history();
     for other in [
         run("other", "r1", CLOSE_TIME),
         run("order", "r9", CLOSE_TIME),
@@ -214,6 +215,18 @@ async fn an_object_under_another_name_is_rejected() {
         Layout::parse("key", &other, &object),
         Err(Error::Corrupt { .. })
     ));
+}
+
+#[tokio::test]
+async fn a_history_that_names_no_run_is_corrupt() {
+    let fixture = Fixture::new();
+    let run = run("order", "r1", CLOSE_TIME);
+    let key = names::run_key("ns", &run, names::HISTORY).expect("valid");
+    let object = Builder::new(&fixture.archive).finish(header::Kind::History(HistoryHeader::default()));
+    fixture.insert(&key, object.expect("encoded").to_vec());
+
+    let opened = fixture.archive.open_history(&run).await;
+    assert!(matches!(opened, Err(Error::Corrupt { reason, .. }) if reason.contains("HistoryHeader.run")));
 }
 
 #[test]

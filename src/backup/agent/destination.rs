@@ -1,9 +1,10 @@
-//! Checks a backup destination from every member, before it is stored in the metadata.
+//! Checks from every member that a backup destination is usable. `backup run` and `backup schedule` do this before they
+//! store the destination in the metadata, and the coordinator repeats it when uploads fail.
 //!
 //! # Contract
 //! At a new destination, each member must be able to list, write and read, and must see an object that this node wrote.
-//! A member that is down is only noted, because a degraded cluster needs its backups most. So is one that has lost its
-//! access to the current destination.
+//! A member that is down only causes a note to the operator, because a degraded cluster needs its backups most. The
+//! same applies to a member that has lost access to the destination that is already in use.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_objects as objects;
 use bristlecone_objects::{BlobUri, Scheme};
-use bristlecone_proto::backup::{NodeReport, Probe, Target, call};
+use bristlecone_proto::Required;
+use bristlecone_proto::backup::{NodeReport, ProbeDestination, Target, call};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::reply;
 use bytes::Bytes;
@@ -83,44 +85,37 @@ impl BackupAgent {
                     .map_err(|e| reply::invalid_argument(e.to_string()))?
                     .to_string(),
             };
-            let clone = view.cluster.restore.iter().filter(|_| view.is_isolated());
-            let ancestors: Vec<_> = clone
-                .flat_map(|it| it.earlier.iter().chain([it]))
-                .map(|it| &it.source_cluster_id)
-                .collect();
-            for ancestor in ancestors {
-                if !ancestor.is_empty()
-                    && !self
-                        .open_store(&uri)?
-                        .list_dirs(ancestor)
-                        .await
-                        .map_err(unusable)?
-                        .is_empty()
-                {
-                    return Err(reply::failed_precondition(format!(
-                        "this cluster is a clone, and {uri} has the original's backups; choose another destination"
-                    )));
+
+            if view.is_isolated()
+                && let Some(latest) = &view.cluster.restore
+            {
+                for restore in latest.earlier.iter().chain([latest]) {
+                    self.require_no_backups_of(&restore.source_cluster_id, &uri).await?;
                 }
             }
+
             let is_current = view.backup.target.as_ref().is_some_and(|current| current.uri == uri);
-            let rescheduled = view
-                .backup
-                .target
-                .as_ref()
-                .filter(|_| is_current && purpose != Purpose::Run);
+            let rescheduled = if is_current && purpose != Purpose::Run {
+                view.backup.target.as_ref()
+            } else {
+                None
+            };
             let limit = || rescheduled.map_or(deadline, |_| deadline.min(Instant::now() + RESCHEDULE_CHECK_TIMEOUT));
             let access = match self.probe_members(&uri, limit()).await {
                 Err(_) if is_current => self.check_access(&uri, "", limit()).await,
                 access => access?,
             };
-            if let Some(current) = rescheduled.filter(|_| access.is_outnumbered()) {
+            if let Some(current) = rescheduled
+                && access.is_outnumbered()
+            {
                 let failures = access
                     .unable
                     .values()
                     .take(1)
-                    .map(|it| format!("backups are failing on {}", it.message));
+                    .map(|rejection| format!("backups are failing on {}", rejection.message));
                 return Ok((current.clone(), failures.collect()));
             }
+
             let mut notes = access.accept(is_current, purpose == Purpose::Schedule { prunes: true })?;
             let reports = access.able;
             let key_id = reports.values().next().map(current_key).unwrap_or_default().to_string();
@@ -135,8 +130,22 @@ impl BackupAgent {
         })
     }
 
+    /// Fails if `uri` has backups of `original_id`, a cluster that this clone descends from.
+    async fn require_no_backups_of(&self, original_id: &str, uri: &str) -> Result<()> {
+        if original_id.is_empty() {
+            return Ok(());
+        }
+        let dirs = self.open_store(uri)?.list_dirs(original_id).await.map_err(unusable)?;
+        if dirs.is_empty() {
+            return Ok(());
+        }
+        Err(reply::failed_precondition(format!(
+            "this cluster is a clone, and {uri} has the original's backups; choose another destination"
+        )))
+    }
+
     /// Checks that this node can use a destination, and that it is the same one that the caller wrote to.
-    pub(super) async fn probe(&self, probe: &Probe) -> Result<()> {
+    pub(super) async fn probe(&self, probe: &ProbeDestination) -> Result<()> {
         let store = self.open_store(&probe.uri)?;
         if probe.marker.is_empty() {
             return store.probe().await.map_err(unusable);
@@ -164,7 +173,7 @@ impl BackupAgent {
     pub async fn probe_members(&self, uri: &str, deadline: Instant) -> Result<Access> {
         let store = self.open_store(uri)?;
         let marker = format!("probe-{:032x}", self.ctx.entropy.next());
-        // The probe goes first, because some servers report a write to a missing bucket as a lack of permission.
+        // The probe goes first, because some servers report a write to a missing bucket as a permission error.
         let write = async {
             store.probe().await?;
             store.put(&marker, Bytes::from_static(b"probe")).await
@@ -186,20 +195,25 @@ impl BackupAgent {
 
     /// Checks which members can use a destination, and see the object `marker` in it unless that is empty.
     pub async fn check_access(&self, uri: &str, marker: &str, deadline: Instant) -> Access {
-        let probe = call::Kind::Probe(Probe {
+        let probe = call::Kind::ProbeDestination(ProbeDestination {
             uri: uri.to_string(),
             marker: marker.to_string(),
         });
         let Responses { by_node, silent } =
             ask_members(self.members(), |node| self.ask(node, probe.clone(), deadline)).await;
-        let able = by_node
-            .into_iter()
-            .map(|(node, reply)| (node, reply.report.unwrap_or_default()))
-            .collect();
-        let mut access = Access {
-            able,
-            ..Access::default()
-        };
+
+        let mut access = Access::default();
+        for (node, reply) in by_node {
+            match reply.report.required("Reply.report") {
+                Ok(report) => {
+                    access.able.insert(node, report);
+                }
+                Err(missing) => {
+                    let rejection = reply::plain(reply::code::INTERNAL, format!("node {node}: {missing}"));
+                    access.unable.insert(node, rejection);
+                }
+            }
+        }
         for (node, rejection) in silent {
             if rejection.code == reply::code::UNAVAILABLE && node != self.ctx.me {
                 access.silent.push(rejection.message);
@@ -214,17 +228,15 @@ impl BackupAgent {
 impl Access {
     /// Returns notes for the operator, or the reason to reject the destination.
     fn accept(&self, is_current: bool, prunes: bool) -> Result<Vec<String>> {
-        if let Some(rejection) = self
-            .unable
-            .values()
-            .next()
-            .filter(|_| !is_current || self.is_outnumbered())
+        if (!is_current || self.is_outnumbered())
+            && let Some(rejection) = self.unable.values().next()
         {
             return Err(rejection.clone());
         }
-        if let Some(error) = self.cannot_delete.as_ref().filter(|_| prunes) {
+        if prunes && let Some(error) = &self.cannot_delete {
             return Err(reply::failed_precondition(format!(
-                "--keep needs permission to delete: {error}. Pass --force if the store only locks new objects"
+                "--keep needs permission to delete: {error}. If the store protects only new objects, and allows \
+                 deleting them later, pass --force"
             )));
         }
         let silent = self
@@ -234,7 +246,7 @@ impl Access {
         let unable = self
             .unable
             .values()
-            .map(|it| format!("other replicas upload in place of {}", it.message));
+            .map(|rejection| format!("other replicas upload in place of {}", rejection.message));
         let kept = self.cannot_delete.iter().map(|_| {
             "the nodes may not delete new objects from the destination, so small test objects remain there".to_string()
         });

@@ -1,4 +1,5 @@
-//! Has a last restore point stored when a node stops, so that a cleanly stopped cluster is complete in its backup.
+//! Asks the coordinator to store one last restore point when this node shuts down, so that the backup of a cleanly
+//! stopped cluster has all of its writes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +26,7 @@ const RETRY: RetryPolicy = RetryPolicy::constant("backup_flush", POLL_INTERVAL);
 
 impl BackupAgent {
     /// Waits until continuous backup has every write that was acknowledged before this call. It gives up with a warning
-    /// after 5 s. It returns at once if there is no continuous backup, or that has no base.
+    /// after 5 s. It returns immediately if continuous backup is off, or has not stored a base yet.
     ///
     /// `ending` are the shards that lose their quorum with this node. They are paused first, so that their other voters
     /// acknowledge no write after the last point.
@@ -76,7 +77,7 @@ impl BackupAgent {
                 let reason = rejection.message;
                 tracing::warn!(
                     reason,
-                    "last restore point not stored; the backup may lack recent writes"
+                    "last restore point not stored; the backup may be missing recent writes"
                 );
             }
         }

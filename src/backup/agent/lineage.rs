@@ -1,8 +1,11 @@
-//! Finds the clusters that have taken over from this one or from the source of its restore, and from those in turn.
+//! Finds the *successors* of a cluster: the clusters that were restored from its backups and have taken over its
+//! workflows, and their own successors. The search starts at this cluster and at the cluster that it was restored from.
+//! `cluster resume` uses the result so that two clusters never run the same workflows.
 //!
 //! # Contract
-//! The search reads only the names of records, which are not authenticated. So they can make a resume ask for another
-//! id, but they never stop a cluster. A successor whose own records cannot be listed counts as running.
+//! The search reads only the names of takeover records, which are not authenticated. So a forged name can make `cluster
+//! resume` ask the operator to confirm another cluster id, but it can never stop a cluster. A successor whose own
+//! records cannot be listed counts as running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -180,9 +183,9 @@ impl Lineage {
     fn record_against(&self, id: &str) -> Option<&TakeoverRef> {
         // A store that forbids deletions keeps the records that were undone. Their ids begin with their time.
         let own = self.written_by(id);
-        let is_undone = |it: &TakeoverRef| {
+        let is_undone = |takeover: &TakeoverRef| {
             own.iter()
-                .any(|own| own.replaced_id == it.successor_id && own.name.id > it.id)
+                .any(|own| own.replaced_id == takeover.successor_id && own.name.id > takeover.id)
         };
         let in_force = self
             .records

@@ -1,4 +1,5 @@
-//! Each node's part in online backups: it serves the coordinator's calls (`coordinator/`) for its own replicas.
+//! The backup *agent*, which runs on every node. The coordinator (`coordinator/`) decides what to back up, and calls
+//! the agents to pause their groups and to upload the rows and log entries of their replicas.
 //!
 //! | File | Purpose |
 //! | --- | --- |
@@ -6,14 +7,14 @@
 //! | `uploads.rs` | Stores log segments and chunks |
 //! | `retention.rs` | Keeps the log entries that are not stored yet |
 //! | `destination.rs` | Checks a destination from every member |
-//! | `flush.rs` | Has a last restore point stored when this node stops |
+//! | `flush.rs` | Requests a last restore point when this node stops |
 //! | `status.rs` | Collects the members' reports, and derives warnings |
 //! | `takeover.rs` | Finds out that the cluster has been replaced, and records its own takeovers |
 //! | `lineage.rs` | Finds the other clusters that have taken over the same workflows |
 //!
 //! # Contract
 //! Every call may be repeated or abandoned. Objects are encrypted with the key that the metadata names, and a node that
-//! lacks that key writes nothing.
+//! does not have this key writes nothing.
 
 mod destination;
 mod flush;
@@ -27,6 +28,7 @@ mod uploads;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bristlecone_proto::Required;
 use bristlecone_proto::backup::{Call, CoordinatorReport, NodeReport, Reply, Target, call};
 use bristlecone_proto::node::{request, response};
 use bristlecone_proto::reply;
@@ -42,9 +44,10 @@ pub use self::lineage::{Lineage, ListedTakeover};
 pub use self::status::{
     current_as_of, damage_warnings, foreign_point_warning, overdue, restorable, verification_overdue,
 };
-use bristlecone_base::config::{BackupSettings, DynamicConfig};
+pub use self::takeover::replaced_id;
 use bristlecone_base::memory::Budget;
 use bristlecone_base::node_health::Disk;
+use bristlecone_config::{BackupSettings, DynamicConfig};
 use bristlecone_engine::metadata::{Meta, MetaObserver, group_name};
 use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_engine::routing::{LocalStore, Result};
@@ -141,7 +144,7 @@ impl BackupAgent {
             } else {
                 let request = request::Kind::Backup(Box::new(Call { kind: Some(call) }));
                 match self.ctx.peers.ask(node, request, deadline).await {
-                    Ok(Some(response::Kind::Backup(reply))) => Ok(*reply),
+                    Ok(Some(response::Kind::Backup(reply))) => checked(*reply),
                     Ok(Some(response::Kind::Failed(rejection))) => Err(rejection),
                     Ok(_) => Err(reply::not_understood("response")),
                     Err(error) => Err(unavailable(&error.to_string())),
@@ -154,7 +157,7 @@ impl BackupAgent {
     /// Opens this cluster's backups in `target`.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` if this node lacks the target's key, or cannot open the store.
+    /// `FAILED_PRECONDITION` if this node does not have the target's key, or cannot open the store.
     pub fn repository(&self, target: &Target) -> Result<Repository> {
         let BackupContext {
             meta,
@@ -167,7 +170,7 @@ impl BackupAgent {
         let keys = keys.as_ref().and_then(|keys| keys.encrypting_with(key_id));
         if keys.is_none() && !key_id.is_empty() {
             return Err(reply::failed_precondition(format!(
-                "its --backup-key-file lacks the backup key {key_id}"
+                "its --backup-key-file does not contain the backup key {key_id}; add the key and restart the node"
             )));
         }
         let root = self.open_store(&target.uri)?;
@@ -219,7 +222,7 @@ impl BackupAgent {
             call::Kind::OpenGates(release) => reply.groups = self.open_gates(&release).await?,
             call::Kind::ShipLog(ship) => reply.shipped = Some(self.ship_log(ship).await?),
             call::Kind::CopyChunk(copy) => reply.copied = Some(self.copy_chunk(copy).await?),
-            call::Kind::Probe(probe) => {
+            call::Kind::ProbeDestination(probe) => {
                 self.probe(&probe).await?;
                 reply.report = Some(self.report());
             }
@@ -259,4 +262,14 @@ impl BackupAgent {
         let missing = || unavailable(&format!("it has no replica of {}", group_name(group_id)));
         self.ctx.groups.group(group_id).ok_or_else(missing)
     }
+}
+
+/// Returns a peer's reply, unless a required field of one of its groups is missing.
+fn checked(reply: Reply) -> Result<Reply> {
+    for group in &reply.groups {
+        let position = group.position.required("LedGroup.position")?;
+        position.extent.required("GroupPosition.extent")?;
+        position.cursor.required("GroupPosition.cursor")?;
+    }
+    Ok(reply)
 }

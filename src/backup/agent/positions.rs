@@ -1,10 +1,12 @@
-//! Reports the positions of the groups that this node leads, and pauses them for a restore point.
+//! Serves the calls with which the coordinator takes a restore point: reports the log positions of the groups that this
+//! node leads, and briefly pauses their writes.
 
 use std::time::Duration;
 
 use bristlecone_engine::metadata::group_name;
 use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
+use bristlecone_proto::Required;
 use bristlecone_proto::backup::{CloseGates, GroupPosition, LedGroup, OpenGates};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_raft::{Error, Group, Position};
@@ -41,11 +43,9 @@ impl BackupAgent {
             groups.for_each(|group| group.pause_proposals(LAST_PAUSE));
             return Ok(());
         }
-        let limit = pause
-            .limit
-            .and_then(|limit| Duration::try_from(limit).ok())
-            .unwrap_or_default()
-            .min(PAUSE_MAX);
+
+        let limit = pause.limit.required("CloseGates.limit")?;
+        let limit = Duration::try_from(limit).unwrap_or(Duration::ZERO).min(PAUSE_MAX);
         for id in &pause.group_ids {
             self.replica(*id)?
                 .close_gate(pause.id, limit)

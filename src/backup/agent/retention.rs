@@ -1,8 +1,9 @@
 //! Keeps the log entries that a backup has not stored yet, on every replica, so that any new leader can store them.
 //!
 //! # Contract
-//! The metadata says how far each group's log is stored, so a restart changes nothing. Each node enforces the limit by
-//! itself, whether or not there is a coordinator. The limit leaves most of the free disk space unused.
+//! The metadata says how far each group's log is stored, so a restart changes nothing. The size of the kept entries is
+//! limited. Each node enforces the limit by itself, whether or not there is a coordinator. The limit leaves most of the
+//! free disk space unused.
 //!
 //! A group that the metadata does not list yet is the child of a split, and keeps its whole log.
 
@@ -29,7 +30,7 @@ impl BackupAgent {
                 .backup
                 .progress
                 .as_ref()
-                .is_some_and(|it| !it.shipped.is_empty());
+                .is_some_and(|progress| !progress.shipped.is_empty());
             self.update_retention();
             if is_keeping {
                 tick(CHECK_INTERVAL).await;
@@ -53,7 +54,8 @@ impl BackupAgent {
         let fits_disk = free == 0 || bytes <= free.saturating_add(bytes) / FREE_SPACE_DIVISOR;
         let fits = fits_disk && bytes <= self.settings().unshipped_bytes_max;
         for group in &groups {
-            group.keep_entries_after(self.shipped_index(group).filter(|_| fits));
+            let kept_after = if fits { self.shipped_index(group) } else { None };
+            group.keep_entries_after(kept_after);
         }
         metrics::gauge!("backup_unshipped_bytes").set(bytes as f64);
         metrics::gauge!("backup_scheduled").set(u8::from(self.ctx.meta.view().backup.schedule.is_some()));

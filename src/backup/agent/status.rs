@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bristlecone_base::config::BackupSettings;
 use bristlecone_base::members::ask_members;
+use bristlecone_config::BackupSettings;
 use bristlecone_engine::metadata::backup::{restorable_periods, verify_interval};
 use bristlecone_proto::admin::BackupStatusResponse;
 use bristlecone_proto::backup::{Damage, Describe, NodeReport, State, call};
@@ -35,14 +35,16 @@ impl BackupAgent {
         };
         let now = self.ctx.clock.wall();
         let mut warnings = warnings(&state, &nodes, self.settings(), now);
-        let inherited = state.inherited.as_ref().filter(|_| !self.ctx.meta.view().is_held());
-        warnings.extend(inherited.and_then(|inherited| inherited.target.as_ref()).map(|target| {
-            format!(
+        if !self.ctx.meta.view().is_held()
+            && let Some(inherited) = &state.inherited
+            && let Some(target) = &inherited.target
+        {
+            warnings.push(format!(
                 "backup not continued: before the restore, scheduled backups went to {}; repeat `bristlecone cluster \
                  resume` to continue them, or run `bristlecone backup schedule` with --to or --off",
                 target.uri
-            )
-        }));
+            ));
+        }
         warnings.extend(self.takeover_warnings(&state));
         BackupStatusResponse {
             state: Some(state),
@@ -107,7 +109,7 @@ pub fn damage_warnings(state: &State, now: UnixNanos) -> Vec<String> {
         let gap = damage.gap.as_ref()?;
         let outlook = match gap.until {
             Some(_) if now.saturating_sub(nanos(damage.found.as_ref()?)) > WARNING_TIME => return None,
-            Some(_) => "Later points do not need it",
+            Some(_) => "Later points are not affected",
             None if state.schedule.is_some() => "The cluster is storing a new base",
             None => "Run `bristlecone backup run`",
         };

@@ -1,9 +1,13 @@
-//! Finds out that this cluster has been replaced, and stores the records of its own takeovers.
+//! Watches the backup stores for takeover records that stop this cluster, and writes the records with which this
+//! cluster stops another.
+//!
+//! A cluster that was restored or promoted writes a *takeover record* among the backups of the cluster that it
+//! replaces. When a node of the replaced cluster finds the record, the node is *held*: it stops running workflows.
 //!
 //! # Contract
-//! Every node looks for itself, and tells the others, so neither a quorum nor every node's access to the store is
-//! needed. Only a valid record holds a node. A store that fails never does, and does not delay the checks of the
-//! others.
+//! Each node checks the stores on its own, and tells the other nodes what it finds. So stopping a cluster needs no
+//! quorum, and works even if only one node can reach the store. Only a valid record holds a node. An unreachable store
+//! never holds a node, and does not delay the checks of other stores.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,6 +16,7 @@ use bristlecone_base::members::ask_members;
 use bristlecone_engine::metadata::backup;
 use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
+use bristlecone_proto::Required;
 use bristlecone_proto::backup::{State, Takeover, Target, UnwrittenTakeover, call, change};
 use bristlecone_proto::time::timestamp;
 use bristlecone_runtime::tick;
@@ -22,13 +27,14 @@ use super::BackupAgent;
 use crate::{Error, names};
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a replaced node tells its peers. They may have just started, or joined.
+/// How often a replaced node tells its peers. It keeps repeating this, because a peer may have just started or joined.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
-/// A longer point interval must not let a replaced cluster run for longer.
+/// Nodes check once per restore point interval, but at least this often, so that a replaced cluster stops soon.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 impl BackupAgent {
-    /// Returns the time after which a running cluster has found a new record, if it has this one's settings.
+    /// Returns the interval between checks for new records. A running cluster with the same settings finds a record
+    /// within this time.
     pub fn takeover_interval(&self) -> Duration {
         self.settings().point_interval().min(CHECK_INTERVAL_MAX)
     }
@@ -40,10 +46,8 @@ impl BackupAgent {
     pub fn check_takeovers(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let view = self.ctx.meta.view();
-            join_all(backup::takeover_targets(&view.backup).map(|it| self.check_target(it)))
-                .await
-                .into_iter()
-                .collect()
+            let checks = backup::takeover_targets(&view.backup).map(|target| self.check_target(target));
+            join_all(checks).await.into_iter().collect()
         })
     }
 
@@ -59,7 +63,8 @@ impl BackupAgent {
         }
     }
 
-    /// Stores a record, and makes this cluster watch that store, where a later successor will find it.
+    /// Stores a record, and makes this cluster watch that store, because a cluster that later takes over from this
+    /// cluster will write its record there.
     ///
     /// # Errors
     /// The store or the metadata cannot be written, or the replaced cluster's backups are not there, as on a volume
@@ -84,6 +89,7 @@ impl BackupAgent {
                  cluster can run these workflows, run `bristlecone cluster resume --no-take-over`"
             )
         });
+
         let unchecked = state.former_targets.iter().filter_map(|Target { uri, .. }| {
             let reason = self.failed_checks.lock().get(uri).cloned()?;
             Some(format!(
@@ -94,7 +100,7 @@ impl BackupAgent {
         unwritten.chain(unchecked).collect()
     }
 
-    /// Runs until the node stops.
+    /// Looks for records, announces them to the peers, and retries unwritten records, until the node stops.
     pub(crate) async fn watch_takeovers(&self) {
         tokio::join!(self.keep_checking(), self.keep_announcing(), self.keep_writing());
     }
@@ -110,6 +116,7 @@ impl BackupAgent {
                 _ = checks, if !targets.is_empty() => {}
                 else => return,
             }
+
             self.failed_checks.lock().clear();
             metrics::gauge!("takeover_check_failing").set(0);
             targets = backup::takeover_targets(&view.borrow().backup).cloned().collect();
@@ -127,10 +134,11 @@ impl BackupAgent {
                     .is_some(),
                 None => self.failed_checks.lock().remove(&target.uri).is_some(),
             };
-            if let Some(reason) = failure.map(|failure| failure.message).filter(|_| !was_failing) {
+
+            if !was_failing && let Some(failure) = failure {
                 tracing::warn!(
                     uri = target.uri,
-                    reason,
+                    reason = failure.message,
                     "cannot look for a takeover record; will retry"
                 );
             }
@@ -158,7 +166,8 @@ impl BackupAgent {
         }
     }
 
-    /// Every node tries, because the store may be open to only some. The first attempt is that of `cluster resume`.
+    /// Retries the records that `cluster resume` could not write. Every node tries, because only some of the nodes may
+    /// be able to reach the store.
     async fn keep_writing(&self) {
         let mut view = self.ctx.meta.watch();
         while view
@@ -167,6 +176,7 @@ impl BackupAgent {
             .is_ok()
         {
             sleep(self.takeover_interval()).await;
+
             let mut failures = BTreeMap::new();
             for takeover in self.ctx.meta.view().backup.unwritten_takeovers.clone() {
                 // This cluster may have been replaced meanwhile.
@@ -180,10 +190,12 @@ impl BackupAgent {
         }
     }
 
+    /// Writes a record unless it is already stored, and marks the takeover as finished in the metadata.
+    ///
     /// While the store was down, another cluster may have taken over too. Only an operator can choose between the two,
     /// so the takeover then stays unfinished, which raises an alert.
     async fn finish_takeover(&self, takeover: &UnwrittenTakeover) -> Result<()> {
-        let record = takeover.record.clone().unwrap_or_default();
+        let record = takeover.record.as_ref().required("UnwrittenTakeover.record")?;
         let mut lineage = self.lineage().await;
         if lineage
             .records
@@ -195,16 +207,18 @@ impl BackupAgent {
             self.write_takeover(takeover).await?;
             lineage = self.lineage().await;
         }
+
         if let Some(rival) = lineage
             .current()
             .into_iter()
             .find(|id| *id != self.ctx.meta.view().cluster.cluster_id)
         {
             return Err(unavailable(&format!(
-                "cluster {rival} has taken over too. On the one that you keep, run `bristlecone cluster resume --force \
-                 --take-over` with the id of the other"
+                "cluster {rival} has taken over too. On the cluster that you want to keep, run `bristlecone cluster \
+                 resume --force --take-over` with the id of the other cluster"
             )));
         }
+
         match lineage.failures.get(&takeover.uri) {
             Some(reason) => Err(unavailable(reason)),
             None => self.change(change::Kind::RemoveTakeover(takeover.clone())).await,
@@ -228,12 +242,15 @@ impl BackupAgent {
     }
 }
 
-/// Returns the id of the replaced cluster, and the URI.
+/// Returns the id of the cluster that a takeover stops. It is empty if the takeover has no record, which writing the
+/// takeover reports as an error.
+pub fn replaced_id(takeover: &UnwrittenTakeover) -> &str {
+    takeover.record.as_ref().map_or("", |record| &record.cluster_id)
+}
+
+/// Returns where a record belongs: the id of the replaced cluster, and the URI of the store.
 fn place_of(takeover: &UnwrittenTakeover) -> (String, String) {
-    (
-        takeover.record.clone().unwrap_or_default().cluster_id,
-        takeover.uri.clone(),
-    )
+    (replaced_id(takeover).to_owned(), takeover.uri.clone())
 }
 
 pub(super) async fn in_time<T>(work: impl Future<Output = std::result::Result<T, Error>>) -> Result<T> {

@@ -1,15 +1,18 @@
-//! Stores log segments and chunks from this node's replicas.
+//! Uploads log segments and chunks of rows from this node's replicas to the backup store, when the coordinator asks for
+//! them.
 //!
 //! # Contract
 //! Only applied state is read, which is the same on all replicas, so neither call depends on leadership. Segments and
-//! chunks have separate limits, so that a base never delays restore points. Together they use at most about two fifths
-//! of the memory account for responses, unless a single entry or row is larger than that allows.
+//! chunks have separate limits, so that uploading the chunks of a new base never delays restore points. Together they
+//! use at most about two fifths of the memory account for responses, unless a single entry or row is larger than that
+//! allows.
 
 use std::time::Duration;
 
 use bristlecone_base::memory::{Charge, Plan, Tenant};
 use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
+use bristlecone_proto::Required;
 use bristlecone_proto::backup::{CopiedChunk, CopyChunk, LogSegment, ShipLog, ShippedLog};
 use bristlecone_proto::entity::Rejection;
 use bytes::Bytes;
@@ -100,7 +103,7 @@ impl BackupAgent {
             up_to,
             writer,
         } = call;
-        let repository = self.repository(&target.unwrap_or_default())?;
+        let repository = self.repository(&target.required("ShipLog.target")?)?;
         let group = self.replica(group_id)?;
         let first_index = after.saturating_add(1);
         group.wait_applied(first_index, APPLY_TIMEOUT).await.map_err(failure)?;
@@ -145,10 +148,10 @@ impl BackupAgent {
             group_id,
             progress,
         } = call;
-        let repository = self.repository(&target.unwrap_or_default())?;
-        let progress = progress.unwrap_or_default();
+        let repository = self.repository(&target.required("CopyChunk.target")?)?;
+        let progress = progress.required("CopyChunk.progress")?;
         // Replay starts after `start`, so no chunk may be older.
-        let start = progress.start.unwrap_or_default();
+        let start = progress.start.required("GroupProgress.start")?;
         self.replica(group_id)?
             .wait_applied(start.index, APPLY_TIMEOUT)
             .await

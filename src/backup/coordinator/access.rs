@@ -1,10 +1,10 @@
-//! Moves the work away from nodes that cannot use the store: uploads to other replicas, and the coordination to another
-//! voter of the meta group.
+//! Keeps backups working when some nodes cannot use the backup store. The coordinator then asks other replicas to
+//! upload. If its own node is affected, it transfers the meta group's leadership, and with it the role of coordinator.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bristlecone_proto::backup::{NodeReport, Probe, Reply, call};
+use bristlecone_proto::backup::{NodeReport, ProbeDestination, Reply, call};
 use tokio::time::{Instant, sleep};
 
 use super::leader_reports::replicas;
@@ -88,13 +88,17 @@ impl Session<'_> {
     /// Checks that this node can write a new object and read it back.
     pub(super) async fn check_own_access(&self) -> Attempt {
         self.repository()?;
-        let probe = Probe {
+        let probe = ProbeDestination {
             uri: self.target.uri.clone(),
             marker: String::new(),
         };
-        self.ask(self.agent.context().me, call::Kind::Probe(probe), PROBE_TIMEOUT)
-            .await
-            .map(drop)
+        self.ask(
+            self.agent.context().me,
+            call::Kind::ProbeDestination(probe),
+            PROBE_TIMEOUT,
+        )
+        .await
+        .map(drop)
     }
 
     /// Returns at least one replica. The leader comes first, unless it is suspected.
@@ -130,9 +134,13 @@ impl Session<'_> {
         able.retain(|node, report| has_key(report) && voters.contains(node));
         // The choice is random, because a node that declines leadership may hand it back.
         let chosen = able.keys().nth(ctx.entropy.next() as usize % able.len().max(1));
-        let Some(&node) = chosen.filter(|_| !able.contains_key(&ctx.me)) else {
+        let Some(&node) = chosen else {
             return;
         };
+        if able.contains_key(&ctx.me) {
+            return;
+        }
+
         let Err(reason) = self.check_own_access().await else {
             return;
         };

@@ -1,4 +1,5 @@
-//! Has the chunks of a new base stored, and then stores its manifest.
+//! The coordinator's loop that stores a new *base*, which is a full copy of all rows. It asks a replica of each group
+//! to upload the group's rows in chunks, and then stores the *manifest* that lists those chunks.
 
 use bristlecone_engine::metadata::backup::saved_chunks;
 use bristlecone_proto::backup::{Base, BaseProgress, CopyChunk, GroupBase, Reply, State, call};

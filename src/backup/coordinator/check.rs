@@ -1,10 +1,12 @@
-//! Checks that the store still has the objects that new restore points build on, without delaying those points.
+//! The coordinator's loop that checks that the store still has the objects which new restore points depend on. It runs
+//! separately from the loop that stores the points, so it does not delay them.
 //!
 //! # Contract
 //! Continuous backup checks the objects that are new since the last check. `verify.rs` covers the older ones.
 //!
-//! A run reports success only if all of its objects are there. In continuous mode, this loop therefore checks all objects
-//! of the newest point first, while points go on. The run's own point then needs only the new ones checked.
+//! A manual or scheduled backup (a *run*) reports success only if all of its objects exist. Checking all of them can
+//! take long. So in continuous mode, this loop first checks all objects of the newest point, while further points are
+//! being stored. For the run's own point, only the objects that were added since then remain to be checked.
 
 use std::time::Duration;
 
@@ -27,25 +29,33 @@ impl Session<'_> {
         loop {
             let state = self.state();
             let is_for_run = self.read(|catalog| catalog.run_awaits_check(&state, self.now()));
-            let newest = self.read(|catalog| catalog.stored_point().filter(|_| is_continuous(&state)).cloned());
+            let newest = if is_continuous(&state) {
+                self.read(|catalog| catalog.stored_point().cloned())
+            } else {
+                None
+            };
             if newest.is_none() {
                 // An earlier failure concerned points that no new one builds on.
                 self.update_failures(Step::Check, Ok(()));
             }
-            if let Some(point) = newest.filter(|_| is_for_run || Instant::now() >= due) {
+
+            if (is_for_run || Instant::now() >= due)
+                && let Some(point) = newest
+            {
                 // This needs every leader, which is a reason to keep it apart from the points.
                 drop(self.look_for_copy().await);
-                let earlier = self
-                    .read(|catalog| catalog.checked_point().cloned())
-                    .filter(|_| !is_for_run);
-                if self.note(
-                    Step::Check,
-                    self.check(&point, earlier.as_ref(), &mut unreadable_since).await,
-                ) {
+                let earlier = if is_for_run {
+                    None
+                } else {
+                    self.read(|catalog| catalog.checked_point().cloned())
+                };
+                let outcome = self.check(&point, earlier.as_ref(), &mut unreadable_since).await;
+                if self.note(Step::Check, outcome) {
                     self.update(|catalog| catalog.note_checked(point, is_for_run.then_some(state.requested_run)));
                     due = Instant::now() + CHECK_INTERVAL;
                 }
             }
+
             tokio::select! {
                 biased;
                 () = self.until_state(|now: &State| now.requested_run != state.requested_run) => {}
@@ -54,8 +64,8 @@ impl Session<'_> {
         }
     }
 
-    /// Checks the objects of `point` that `earlier` does not need. A fault abandons the point's base. Any other error is
-    /// worth a retry. `unreadable_since` tracks since when the checks have failed although the store works.
+    /// Checks the objects of `point` that `earlier` does not need. A fault abandons the point's base. Any other error
+    /// is worth a retry. `unreadable_since` tracks since when the checks have failed although the store works.
     pub(super) async fn check(
         &self,
         point: &Point,

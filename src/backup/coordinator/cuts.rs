@@ -1,14 +1,18 @@
-//! Decides what the backup needs next, and takes consistent cuts by pausing all groups at once.
+//! The coordinator's loop that decides what the backup needs next, and takes *cuts*. A cut is the log position of every
+//! group at one instant, found by briefly pausing the writes of all groups together. `log.rs` later stores each cut as
+//! a restore point.
 //!
 //! # Contract
-//! A pause lasts for one round trip to the slowest leader (`bristlecone_raft`, `gate.rs`). None is attempted unless a
-//! round of reports has just found a leader for every group, quickly enough. Each miss allows a longer pause, so that a
-//! busy cluster still gets its restore points, and each failed pause doubles the backoff before the next attempt. The
-//! limit that worked is kept until the leaders respond much faster. An idle cluster is paused only to end a run or a
-//! base.
+//! A pause lasts for one round trip to the slowest leader (`bristlecone_raft`, `gate.rs`). The coordinator first asks
+//! all leaders for a report, and attempts a pause only if every group's leader responded quickly enough. Each slow
+//! report or failed pause raises the time limit of the next pause, so that a busy cluster still gets its restore
+//! points, and each failed pause doubles the backoff before the next attempt. The limit that worked is kept until the
+//! leaders respond much faster. An idle cluster is paused only for the point that completes a manual or scheduled
+//! backup, or a new base.
 //!
-//! A split is a proposal, so it waits at a closed gate. If it had passed before, its child may have written without
-//! being paused. The parent's position then lacks the child's slots, and a cut that lacks a slot is taken again.
+//! A split is a proposal, so it waits at a closed gate. But if the split was proposed just before the pause, its child
+//! is not paused and may accept writes. The parent's position then no longer includes the child's slots. So a cut that
+//! does not cover all slots is discarded and taken again.
 
 use std::time::Duration;
 
@@ -29,7 +33,7 @@ use super::{Attempt, Session, Step};
 use crate::plan::check_slots;
 
 const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(250);
-/// The backoff grows only with the rounds that have paused the groups in vain.
+/// The backoff grows only with the rounds that paused the groups but did not get a cut.
 const RETRY: RetryPolicy = RetryPolicy::exponential("backup_point", ROUND_INTERVAL_MIN, Duration::from_secs(16));
 /// How long the first attempt at a cut may pause the groups, on a LAN.
 const FIRST_PAUSE_LIMIT: Duration = Duration::from_millis(100);
@@ -54,23 +58,30 @@ enum Round {
 impl Session<'_> {
     pub(super) async fn take_cuts(&self) {
         let mut misses = Misses::default();
+        let mut retries = RETRY.begin();
         loop {
-            let (began, state, failed_before) = (Instant::now(), self.state(), misses.failed_pauses);
+            let began = Instant::now();
+            let state = self.state();
+            let failed_before = misses.failed_pauses;
             let outcome = self.round(&state, &mut misses).await;
+            if misses.failed_pauses == 0 {
+                retries.reset();
+            }
             if outcome == Ok(Round::Repeat) {
                 continue;
             }
+
             // Between runs, the reports only decide whether the log is still worth keeping.
             let is_needed = self.read(|catalog| catalog.is_active(&state, self.now()));
             if !self.note(Step::Cut, if is_needed { outcome.map(drop) } else { Ok(()) }) {
-                let failures = if misses.failed_pauses > failed_before {
-                    misses.failed_pauses
+                if misses.failed_pauses > failed_before {
+                    retries.pause().await;
                 } else {
-                    1
-                };
-                sleep(RETRY.pause_after(failures)).await;
+                    RETRY.begin().pause().await;
+                }
                 continue;
             }
+
             let is_changed = |now: &State| (now.requested_run, now.schedule) != (state.requested_run, state.schedule);
             let needs_round = |catalog: &Catalog| catalog.needs_round(&state, self.now());
             tokio::select! {
@@ -94,6 +105,7 @@ impl Session<'_> {
             sleep(ROUND_INTERVAL_MIN).await;
             return Ok(Round::Repeat);
         }
+
         let reports = self.leader_reports(Consistency::Local).await?;
         self.plan(state, &reports)?;
         let (run, must_cut, has_base) = self.read(|catalog| {
@@ -107,6 +119,7 @@ impl Session<'_> {
         if !wants_cut {
             return Ok(Round::Done);
         }
+
         let limit_max = self.agent.settings().gate_timeout();
         let (node, took) = reports.slowest;
         let limit = misses.pause_limit(limit_max, self.agent.context().peers.longest_round_trip());
@@ -123,6 +136,7 @@ impl Session<'_> {
                 limit.as_millis()
             ));
         }
+
         let meta_changes = self.meta_changes();
         let hold = self.read_only_since();
         let closed = self.close_all(&reports, limit).await;
@@ -131,7 +145,8 @@ impl Session<'_> {
         if check_slots(groups.values()).is_err() {
             return Ok(Round::Repeat);
         }
-        let read_only_since = hold.filter(|_| self.read_only_since() == hold);
+
+        let read_only_since = if self.read_only_since() == hold { hold } else { None };
         let cut = Cut {
             time,
             groups,

@@ -1,7 +1,9 @@
-//! Finds the leader and position of every group, without pausing any.
+//! Asks all members which groups they lead and at which log positions, without pausing any group. The coordinator uses
+//! the reports to prepare a pause, and to choose the nodes that upload.
 //!
 //! # Contract
-//! The reported groups cover every slot exactly once. They may include children that the shard map lacks.
+//! The reported groups cover every slot exactly once. They may include shards that a split has just created, and that
+//! are not in the shard map yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,4 +1,6 @@
-//! Has the log stored up to the cuts, and then stores each cut as a restore point.
+//! The coordinator's loop that stores restore points. It asks replicas to upload each group's log up to the cuts that
+//! `cuts.rs` has taken, and then stores each cut as a restore point. It also notices if another copy of this cluster
+//! writes to the same backups.
 
 use bristlecone_engine::metadata::group_name;
 use bristlecone_proto::backup::{BaseProgress, GroupPosition, Point, Reply, ShipLog, ShippedLog, call};
@@ -43,7 +45,7 @@ impl Session<'_> {
         if self.read(Catalog::writer) == 0 {
             let id = (self.agent.context().entropy.next() as u64).max(1);
             self.update(|catalog| catalog.add_writer(id, &self.state()));
-            self.until_state(|state| state.progress.as_ref().is_some_and(|it| it.writers.contains(&id)))
+            self.until_state(|state| state.progress.as_ref().is_some_and(|saved| saved.writers.contains(&id)))
                 .await;
         }
     }
@@ -58,7 +60,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Returns the id of the newest stored point, if it has an unknown writer or an entry that this cluster lacks.
+    /// Returns the id of the newest stored point, if it has an unknown writer or an entry that this cluster does not
+    /// have.
     async fn find_foreign_point(&self) -> Attempt<Option<String>> {
         let repository = self.repository()?;
         let name = match repository.find_point(&PointSelector::Latest).await {
@@ -118,11 +121,11 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Has one segment stored. Returns `None` if no replica that can upload has its first entry.
+    /// Asks a replica to store one segment. Returns `None` if no replica that can upload has its first entry.
     async fn ship_segment(&self, group_id: u64, after: u64, up_to: u64) -> Attempt<Option<ShippedLog>> {
         let target = Some(self.target.clone());
         let writer = self.read(Catalog::writer);
-        // A leader that was filled by a snapshot lacks older entries, which another replica may still have.
+        // A leader that was filled by a snapshot does not have the older entries, which another replica may still have.
         let accept = |reply: Reply| reply.shipped.filter(|segment| !segment.is_purged);
         self.upload(
             group_id,
@@ -141,11 +144,13 @@ impl Session<'_> {
     /// Stores the cuts whose log is stored, oldest first.
     async fn store_points(&self, unreadable_since: &mut Option<Instant>) -> Attempt {
         let is_early = |cut: &Cut| planted!(PointBeforeLog) && cut.run.is_none();
-        while let Some(cut) = self.read(|it| {
-            it.oldest_cut()
-                .filter(|cut| is_early(cut) || it.is_shipped(cut))
+        let next_cut = |catalog: &Catalog| {
+            catalog
+                .oldest_cut()
+                .filter(|cut| is_early(cut) || catalog.is_shipped(cut))
                 .cloned()
-        }) {
+        };
+        while let Some(cut) = self.read(next_cut) {
             let Some(base) = self.read(|catalog| catalog.base_for(&cut).cloned()) else {
                 self.update(Catalog::drop_cut);
                 continue;

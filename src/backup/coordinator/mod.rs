@@ -1,21 +1,26 @@
-//! Coordinates online backups. `docs/operate/backup.md` has the operator's side.
+//! The backup *coordinator*: a background job that decides what to back up and when, and tells the nodes to upload it.
+//! `docs/operate/backup.md` describes backups for operators, and the [crate's header](crate) defines the stored
+//! objects.
 //!
 //! # Contract
-//! The meta group's leader coordinates, and each group's leader uploads its own data ([`crate::agent`]). These loops
-//! share a `Catalog`, and none of them waits for another's calls. So a slow store never lengthens a pause.
+//! The meta group's leader coordinates, and each group's leader uploads its own data ([`crate::agent`]). The
+//! coordinator consists of the loops below. They share a `Catalog` of the progress, and no loop waits for another
+//! loop's calls. So a slow store never lengthens the pause of writes in which a *cut*, a consistent log position of
+//! every group, is taken.
 //!
 //! | Loop | Work |
 //! | --- | --- |
 //! | `cuts.rs` | Finds the leaders, decides when a new base is needed, and takes consistent cuts |
-//! | `log.rs` | Has the log stored up to the cuts, and then stores each cut as a restore point |
+//! | `log.rs` | Asks replicas to upload the log up to the cuts, and then stores each cut as a restore point |
 //! | `check.rs` | Checks that the objects of the newest point exist |
-//! | `base.rs` | Has the chunks of a new base stored, and then stores its manifest |
+//! | `base.rs` | Asks replicas to upload the chunks of a new base, and then stores its manifest |
 //! | `verify.rs` | Lists the stored points, reads them back, and prunes |
 //! | `access.rs` | Moves the work away from nodes that cannot use the store |
 //! | `upkeep.rs` | Saves the progress in the metadata, follows key changes, and publishes the status |
 //!
-//! The metadata never claims more than the store holds. A new coordinator continues from it, and repeats at most a few
-//! uploads, under new names. Cuts that were not stored yet are lost with their coordinator.
+//! Progress is saved in the metadata only after the objects are in the store. A new coordinator continues from the
+//! saved progress, and repeats at most a few uploads, under new names. Cuts that were not stored yet are lost with
+//! their coordinator.
 
 mod access;
 mod base;
@@ -80,7 +85,7 @@ impl LeaderJob for BackupJob {
     }
 
     fn reset(&mut self) {
-        upkeep::withdraw_status(&self.agent);
+        upkeep::clear_status(&self.agent);
     }
 }
 
@@ -111,6 +116,7 @@ impl BackupJob {
         let Some(target) = state.target.clone() else {
             return Ok(());
         };
+
         let session = Session {
             agent: &self.agent,
             clocks: &self.clocks,
@@ -120,6 +126,7 @@ impl BackupJob {
             uploaders: Mutex::default(),
             failures: Mutex::default(),
         };
+
         let is_replaced = |now: &State| now.target != state.target || now.cancelled_run != state.cancelled_run;
         tokio::select! {
             biased;
@@ -166,7 +173,8 @@ enum Step {
 type Attempt<T = ()> = Result<T, String>;
 
 impl Session<'_> {
-    /// Returns the settings. Their progress may be older than the catalog's.
+    /// Returns the backup state from the metadata. Use it for the settings: its progress may be older than the
+    /// catalog's.
     fn state(&self) -> Arc<State> {
         Arc::clone(&self.agent.context().meta.view().backup)
     }
@@ -220,12 +228,13 @@ impl Session<'_> {
     fn note(&self, step: Step, outcome: Attempt) -> bool {
         let is_ok = outcome.is_ok();
         self.update_failures(step, outcome);
+
         let first = self
             .failures
             .lock()
             .values()
             .next()
-            .map(|it| format!("{}: {}", it.step, it.reason));
+            .map(|failure| format!("{}: {}", failure.step, failure.reason));
         self.agent
             .context()
             .meta
@@ -247,6 +256,7 @@ impl Session<'_> {
             }
             return;
         };
+
         metrics::counter!("backup_failures", "step" => label).increment(1);
         let failure = failures.entry(step).or_insert_with(|| {
             tracing::warn!(step = label, reason, "backup step failed; will retry");

@@ -1,4 +1,5 @@
-//! Saves the progress, follows a change of the key, and publishes the coordinator's status.
+//! Three small loops of the coordinator. They save its progress in the metadata, switch to a new encryption key once
+//! all nodes have that key, and publish the status and metrics of backups.
 
 use std::time::Duration;
 
@@ -83,7 +84,7 @@ impl Session<'_> {
 }
 
 /// Clears the status of a node that no longer coordinates.
-pub(super) fn withdraw_status(agent: &BackupAgent) {
+pub(super) fn clear_status(agent: &BackupAgent) {
     agent.set_coordinator_report(None);
     set_gauges(agent, &State::default(), None, &[]);
 }

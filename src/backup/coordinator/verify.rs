@@ -1,4 +1,5 @@
-//! Lists the stored restore points, reads them back, and prunes. One loop does all three, so they never overlap.
+//! The coordinator's loop that lists the stored restore points, verifies them, and deletes (*prunes*) expired ones. One
+//! loop does all three, so they never overlap. To *read back* a base is to download its objects and replay its log.
 //!
 //! # Contract
 //! | When | Checked by listing | Read back |
@@ -6,7 +7,7 @@
 //! | Every hour, and after pruning | The newest base | That base, if the check fails |
 //! | At the schedule's interval, and after a new base | Every base | The newest, the damaged, and one other in turn |
 //!
-//! So the cost of a verification does not grow with the retention. An outage of the store is never taken for damage.
+//! So the cost of a verification does not grow with the retention. An outage of the store is never mistaken for damage.
 //! A verification and a prune save which groups they have read, and continue there after an outage or a new leader.
 
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use std::time::Duration;
 use bristlecone_engine::metadata::backup::verify_interval;
 use bristlecone_proto::backup::{Gap, Pass, PointSummary, Progress, ReadBack, Verification};
 use bristlecone_proto::time::{nanos, timestamp};
-use bristlecone_runtime::retry::RetryPolicy;
+use bristlecone_runtime::retry::{Retries, RetryPolicy};
 use bristlecone_runtime::{Clock, UnixNanos};
 use prost_types::Timestamp;
 use tokio::time::{Instant, sleep};
@@ -44,7 +45,8 @@ struct SavedPositions<'a> {
 /// Doubles the pause after each failure of a step, because each attempt may download a whole base.
 #[derive(Default)]
 struct Backoff {
-    failures: u32,
+    /// `None` unless the last attempt failed.
+    retries: Option<Retries>,
     until: Option<Instant>,
 }
 
@@ -57,18 +59,19 @@ impl Session<'_> {
             let tick = self.agent.settings().point_interval();
             sleep(tick).await;
             let progress = self.read(|catalog| catalog.progress().clone());
-            let Some(newest) = progress.point.as_ref().filter(|_| self.clocks.is_trusted()) else {
+            let Some(newest) = &progress.point else {
                 continue;
             };
+            if !self.clocks.is_trusted() {
+                continue;
+            }
+
             if round % OLDEST_CHECK_ROUNDS == 0 && self.is_oldest_gone(&progress).await {
                 next_listing = Instant::now();
             }
+
             let is_due = self.is_verification_due(&progress, newest, tick);
-            let keep = self
-                .state()
-                .schedule
-                .and_then(|schedule| Duration::try_from(schedule.keep?).ok());
-            let keep = keep.filter(|_| self.agent.context().meta.view().replaced_by().is_none());
+            let keep = self.retention();
             // A shorter --keep is the remedy for a full destination, so a new schedule does not wait for the interval.
             let is_rescheduled = self.age(self.state().configured) < self.age(progress.pruned);
             let is_prune_due = pruning.is_over()
@@ -79,11 +82,13 @@ impl Session<'_> {
                     .verification
                     .as_ref()
                     .is_some_and(|last| self.age(last.finished) < self.age(progress.pruned));
+
             if verifying.is_over() && !is_prunes_turn && (is_due || Instant::now() >= next_listing) {
                 let is_done = self.note(Step::Verify, self.verify(&progress, newest, is_due).await);
                 verifying.record(is_done, tick);
                 next_listing = Instant::now() + if is_done { LIST_INTERVAL } else { Duration::ZERO };
             }
+
             let Some(keep) = keep else {
                 self.note(Step::Prune, Ok(()));
                 continue;
@@ -93,6 +98,14 @@ impl Session<'_> {
                 next_listing = Instant::now();
             }
         }
+    }
+
+    /// Returns how long backups are kept, or `None` if none may be pruned. A replaced cluster prunes nothing.
+    fn retention(&self) -> Option<Duration> {
+        if self.agent.context().meta.view().replaced_by().is_some() {
+            return None;
+        }
+        Duration::try_from(self.state().schedule?.keep?).ok()
     }
 
     /// Returns whether someone else has pruned the backups.
@@ -141,7 +154,7 @@ impl Session<'_> {
         let mut damaged_bases = 0;
         for (id, base) in inventory.bases.iter().rev() {
             let is_newest = *id == newest.base_id;
-            let was_damaged = progress.damage.iter().any(|it| it.base_id == *id);
+            let was_damaged = progress.damage.iter().any(|damage| damage.base_id == *id);
             if damaged_bases == DAMAGE_MAX || !(is_due || (is_newest && !was_damaged)) {
                 continue;
             }
@@ -162,7 +175,7 @@ impl Session<'_> {
                     finished,
                     base_id,
                     older_base_id: turn,
-                })
+                });
             });
         }
         Ok(())
@@ -314,7 +327,9 @@ impl Session<'_> {
             &positions,
             Arc::new(|_| {}),
         );
-        let (schedule, mut view) = (self.state().schedule, self.agent.context().meta.watch());
+
+        let schedule = self.state().schedule;
+        let mut view = self.agent.context().meta.watch();
         let pruned = tokio::select! {
             biased;
             // The points around a takeover are the only record of the writes that it lost.
@@ -326,6 +341,7 @@ impl Session<'_> {
             }
             pruned = prune => pruned,
         };
+
         if !matches!(pruned, Err(Error::Store(_))) {
             self.update(|catalog| *catalog.pass_mut(PassKind::Prune) = None);
             if pruned.is_err() {
@@ -385,15 +401,12 @@ impl Backoff {
     }
 
     fn record(&mut self, is_done: bool, first_pause: Duration) {
+        if is_done {
+            *self = Self::default();
+            return;
+        }
         let policy = RetryPolicy::exponential("backup_upkeep", first_pause, RETRY_PAUSE_MAX);
-        let failures = self.failures + 1;
-        *self = if is_done {
-            Self::default()
-        } else {
-            Self {
-                failures,
-                until: Some(Instant::now() + policy.pause_after(failures)),
-            }
-        };
+        let retries = self.retries.get_or_insert_with(|| policy.begin());
+        self.until = Some(Instant::now() + retries.next_pause());
     }
 }

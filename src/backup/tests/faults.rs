@@ -1,7 +1,7 @@
 //! Tests of reading and verifying objects that are missing, corrupt, foreign, late or duplicated.
 
 use bristlecone_objects::{Fault, Operation};
-use bristlecone_proto::backup::ReadBack;
+use bristlecone_proto::backup::{ReadBack, UnwrittenTakeover};
 
 use super::*;
 
@@ -243,12 +243,33 @@ async fn a_listing_finds_a_truncated_segment() {
 }
 
 #[tokio::test]
+async fn a_missing_required_field_is_named_and_nothing_is_written() {
+    let mut source = Source::new(None);
+    let (base, _) = source.backup().await;
+    let before = source.names("");
+
+    let mut point = source.current_point(&base);
+    point.groups[0].extent = None;
+    let error = source.repository.put_point(&point).await.unwrap_err();
+    assert!(error.to_string().contains("GroupPosition.extent"), "{error}");
+
+    let error = source
+        .repository
+        .put_takeover(&UnwrittenTakeover::default())
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("UnwrittenTakeover.record"), "{error}");
+    assert_eq!(source.names(""), before);
+}
+
+#[tokio::test]
 async fn a_base_in_cold_storage_hides_no_other() {
     let mut source = Source::new(None);
-    let (((cold, _), _), (_, point)) = (source.backup().await, source.backup().await);
+    let ((cold, _), _) = source.backup().await;
+    let (_, point) = source.backup().await;
     source
         .blobs
-        .set_faults(move |it| (it.operation == Operation::Get && it.name.contains(&cold)).then_some(Fault::Deny));
+        .set_faults(move |call| (call.operation == Operation::Get && call.name.contains(&cold)).then_some(Fault::Deny));
     assert_eq!(Vec::from_iter(source.verify_all().await.restorable), [point.id]);
     let bases = source.repository.summary().await.unwrap().bases;
     assert!(
@@ -298,7 +319,7 @@ async fn reading_back_continues_after_an_outage_and_skips_no_damage() {
     let intact = source.blobs.objects()[&chunk].clone();
     source
         .blobs
-        .set_faults(move |it| (it.operation == Operation::Get && it.name == name).then_some(Fault::Fail));
+        .set_faults(move |call| (call.operation == Operation::Get && call.name == name).then_some(Fault::Fail));
     assert!(matches!(
         source.repository.read_back(&points, limits, &saved).await,
         Err(Error::Store(_))

@@ -119,7 +119,7 @@ fn decompression_is_bounded_and_newer_formats_are_named() {
     let object = frame::seal("c/a", &vec![0; 1 << 20], None, 0).unwrap();
     for claimed in [10, (1 << 20) + 1, u32::MAX] {
         let forged = forge(&object, "c/a", |bytes| {
-            bytes[30..34].copy_from_slice(&claimed.to_le_bytes())
+            bytes[30..34].copy_from_slice(&claimed.to_le_bytes());
         });
         assert!(
             matches!(frame::open("c/a", &forged, None), Err(frame::Error::Corrupt { .. })),

@@ -71,6 +71,11 @@ async fn old_backups_go_but_never_the_newest_point_or_a_foreign_file() {
     assert_eq!(prune(&source, 0, false).await.unwrap().objects, 0);
 }
 
+bristlecone_runtime::must_detect!(
+    old_backups_go_but_never_the_newest_point_or_a_foreign_file,
+    NeededBasePruned
+);
+
 #[tokio::test(start_paused = true)]
 async fn an_interruption_leaves_no_point_without_its_data() {
     for deletes in 0.. {
@@ -223,6 +228,8 @@ async fn a_lease_protects_a_reader_until_it_expires() {
         .unwrap_err();
     assert!(error.to_string().contains("was pruned"), "{error}");
 }
+
+bristlecone_runtime::must_detect!(a_lease_protects_a_reader_until_it_expires, LeasedPointPruned);
 
 #[tokio::test]
 async fn an_intact_point_at_the_start_of_the_retention_does_not_excuse_an_incomplete_newest_one() {

@@ -3,8 +3,10 @@
 //! # Contract
 //! - A full pool evicts a connection that is not [`State::Busy`]. Connections that were never used are evicted first,
 //!   so a flood of silent connections displaces only itself.
-//! - Before that, it evicts the newest connection of an owner that holds more than seven eighths of what the other
-//!   owners' busy connections leave. So one owner can use the whole pool, but only while nobody else needs it.
+//! - One exception takes precedence. A connection that serves the calls of one tenant has that tenant as its *owner*
+//!   ([`State::BusyFor`]). If an owner holds more than seven eighths of the slots that the busy connections of other
+//!   owners leave free, its newest connection is evicted. One owner can therefore use the whole pool, but only while
+//!   nobody else needs it.
 //! - A new connection is admitted only after the evicted one has released its [`Slot`], so the limit also holds for
 //!   file descriptors.
 
@@ -17,7 +19,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Pause after the operating system failed to accept for lack of resources.
+/// Pause after an accept failed because the operating system ran out of resources.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Minimum age for eviction, because a new connection's request may still be unread. This also slows down a flood.
 const PROTECTED_AGE: Duration = Duration::from_millis(20);
@@ -123,7 +125,7 @@ impl Pool {
         }
     }
 
-    /// Records a failed accept. If it may be due to a lack of resources, evicts a connection and pauses.
+    /// Records a failed accept. If the system may have run out of resources, evicts a connection and pauses.
     pub async fn accept_failed(&self, error: &io::Error) {
         metrics::counter!("listener_accept_errors", "port" => self.0.port).increment(1);
         if matches!(

@@ -1,4 +1,5 @@
-//! Copies of the members' samples, placed on this node's monotonic clock and merged into the points of a chart.
+//! Merges the activity samples of all members into the points of the live charts. The node that serves a chart keeps a
+//! copy of each member's samples, with their times converted to its own monotonic clock.
 //!
 //! # Contract
 //! Nodes take their samples at different moments. So a sample is divided among the points that it overlaps, and a
@@ -10,6 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bristlecone_proto::admin::{StatisticsPoint, statistics_point};
 use bristlecone_proto::node::{Sample, SampleCursor, Samples};
 use bristlecone_proto::time::timestamp;
+use bristlecone_proto::{MissingField, Required};
 use bristlecone_runtime::UnixNanos;
 use tokio::time::Instant;
 
@@ -72,10 +74,15 @@ impl History {
     }
 
     /// Adds the samples that have just arrived from a node.
-    pub fn add(&mut self, node_id: u64, samples: Samples) {
+    ///
+    /// # Errors
+    /// The message has no cursor for the next request. Nothing is added then.
+    pub fn add(&mut self, node_id: u64, samples: Samples) -> Result<(), MissingField> {
+        let next = samples.next.required("Samples.next")?;
+
         let now = self.millis_at(Instant::now());
         let node = self.nodes.entry(node_id).or_default();
-        node.next = samples.next.unwrap_or_default();
+        node.next = next;
         let usable = samples
             .samples
             .into_iter()
@@ -83,9 +90,11 @@ impl History {
         node.samples
             .extend(usable.map(|sample| (now - i64::from(sample.age_ms), sample)));
         node.samples.drain(..node.samples.len().saturating_sub(SAMPLES_MAX));
+
         // Forget nodes that were removed, or have been down for long.
         self.nodes
             .retain(|id, node| *id == node_id || node.samples.back().is_some_and(|(end, _)| now - end < WINDOW_MS));
+        Ok(())
     }
 
     /// Returns the points that end after `since`, oldest first. The nodes were last asked for samples at `asked`, when
@@ -93,7 +102,7 @@ impl History {
     pub fn points(&self, asked: Instant, wall: UnixNanos, since: UnixNanos) -> Vec<StatisticsPoint> {
         let wall_ms = wall / NANOS_PER_MS;
         let to_wall = wall_ms - self.millis_at(asked);
-        // Point `n` covers the time from `n * POINT_MS`. A later point would lack nodes whose sample is not due yet.
+        // Point `n` covers the time from `n * POINT_MS`. A later point would omit nodes whose sample is not due yet.
         let last = wall_ms.div_euclid(POINT_MS) - 2;
         let first = (since / NANOS_PER_MS).max(wall_ms - WINDOW_MS).div_euclid(POINT_MS);
         let mut points: BTreeMap<i64, PointSums> = BTreeMap::new();

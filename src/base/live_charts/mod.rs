@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use bristlecone_machine::{Row, Step};
 use bristlecone_proto::node::{Sample, SampleCursor, Samples};
 use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
@@ -172,15 +171,12 @@ impl Statistics {
 }
 
 impl RunCounts {
-    /// Counts the runs that a step starts and closes.
-    pub fn add(&mut self, step: &Step) {
-        for row in &step.rows {
-            let Row::History { events, .. } = row else { continue };
-            let first = events.first().map(HistoryEvent::event_type);
-            let last = events.last().map(HistoryEvent::event_type);
-            self.started += u64::from(first == Some(EventType::WorkflowExecutionStarted));
-            self.closed += u64::from(last.is_some_and(closes_run));
-        }
+    /// Counts the runs that a batch of history events starts and closes.
+    pub fn add(&mut self, events: &[HistoryEvent]) {
+        let first = events.first().map(HistoryEvent::event_type);
+        let last = events.last().map(HistoryEvent::event_type);
+        self.started += u64::from(first == Some(EventType::WorkflowExecutionStarted));
+        self.closed += u64::from(last.is_some_and(closes_run));
     }
 }
 

@@ -17,7 +17,8 @@ struct Watched {
 impl Watched {
     fn fetch(&mut self, node_id: u64, node: &Statistics) {
         self.history
-            .add(node_id, node.samples_from(self.history.cursor(node_id)));
+            .add(node_id, node.samples_from(self.history.cursor(node_id)))
+            .expect("the samples have a cursor");
     }
 
     fn points(&self) -> Vec<StatisticsPoint> {
@@ -196,4 +197,10 @@ async fn old_samples_and_their_nodes_are_forgotten() {
     assert!(watched.points().is_empty());
     watched.fetch(2, &idle);
     assert_eq!(watched.history.cursor(1), SampleCursor::default());
+}
+
+#[test]
+fn samples_without_a_cursor_are_rejected() {
+    let error = History::default().add(1, Samples::default()).expect_err("no cursor");
+    assert_eq!(error.0, "Samples.next");
 }

@@ -1,4 +1,5 @@
-//! Accounts, which track one kind of memory use and decide whether a tenant may use more.
+//! The accounts of the memory budget. An account tracks one kind of memory use, such as requests or cached entities,
+//! and divides it fairly among *tenants*. Depending on the account, a tenant is a namespace, a connection or a shard.
 //!
 //! # Contract
 //! A tenant may hold a fraction of what the other tenants leave free, so no tenant gets everything and a new tenant is
@@ -10,13 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{ResourceExhaustedCause, ResourceExhaustedScope};
 use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure;
+use bristlecone_proto::{Priority, reply};
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
 
-use super::{Priority, percent};
+use super::percent;
 
 /// A charge of more bytes than this is large.
 pub const LARGE_BYTES: usize = 128 << 10;
@@ -43,8 +44,13 @@ impl Tenant {
 /// A charge did not fit. Converts to `RESOURCE_EXHAUSTED`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{} (account {account}, {bytes} more bytes needed); retry with backoff, send fewer concurrent requests, or raise --memory-limit",
-    if *.is_share { "the caller's share of the node's memory budget is used up" } else { "the node's memory budget is used up" }
+    "{} (account {account}, {bytes} more bytes needed); retry with backoff, send fewer concurrent requests, or \
+     raise --memory-limit",
+    if *.is_share {
+        "the caller's share of the node's memory budget is used up"
+    } else {
+        "the node's memory budget is used up"
+    }
 )]
 pub struct Exhausted {
     account: &'static str,
@@ -206,7 +212,7 @@ impl Usage {
             .unwrap_or(0)
     }
 
-    /// Records that one of the tenant's charges has changed size.
+    /// Records that a charge of the tenant has changed size.
     fn change(&mut self, tenant: Tenant, from: usize, to: usize) {
         self.total = self.total - from + to;
         self.peak = self.peak.max(self.total);

@@ -1,4 +1,4 @@
-//! The charges of the call that is being served.
+//! Charges memory to the call that is being served, so that lower layers need no budget among their arguments.
 //!
 //! # Contract
 //! The API port and the internal port run each call [`within`] a [`CallMemory`], which is task-local, like the current
@@ -8,11 +8,12 @@
 use std::future::Future;
 use std::sync::Arc;
 
+use bristlecone_proto::Priority;
 use parking_lot::Mutex;
 
-use super::{Budget, Charge, Exhausted, Priority, Tenant};
+use super::{Budget, Charge, Exhausted, Tenant};
 
-/// A response up to this size is never rejected, because admission checked that one would fit.
+/// A response up to this size is never rejected, because admission checked that such a response would fit.
 const RESPONSE_BYTES_ASSURED: usize = 32 << 10;
 
 tokio::task_local! {

@@ -1,4 +1,6 @@
-//! The memory budget of a node.
+//! The memory budget, which makes an overloaded node reject work instead of running out of memory.
+//!
+//! A [`Plan`] divides the node's memory limit among [`Account`]s, one for each kind of use. The [`Budget`] holds them.
 //!
 //! # Contract
 //! Memory that a client can make a node allocate is charged to an [`Account`] first, and the [`Charge`] is dropped with
@@ -25,7 +27,6 @@ use metrics::gauge;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use account::{Account, Charge, Exhausted, LARGE_BYTES, Tenant};
-pub use bristlecone_machine::input::Priority;
 pub use cache::{CacheShare, victims};
 pub use call::{CallMemory, assign, charge_request, charge_response, decoded_bytes, hold, scratch, within};
 pub use plan::{LimitTooSmall, Plan};
@@ -44,30 +45,30 @@ const SEARCH_UNIT_BYTES: usize = 256 << 10;
 pub struct Budget {
     /// How the node's memory limit is divided.
     pub plan: Plan,
-    /// Request bodies that are still arriving, by connection.
+    /// Request bodies that are still arriving, charged per connection.
     pub uploads: Account,
-    /// Decoded requests of clients and of other nodes, mailboxes, waiters and parked polls, by namespace.
+    /// Decoded requests of clients and of other nodes, mailboxes, waiters and parked polls, charged per namespace.
     pub requests: Account,
-    /// Results of reads, and responses and tasks that are not sent yet, by namespace.
+    /// Results of reads, and responses and tasks that are not sent yet, charged per namespace.
     pub responses: Account,
-    /// Cached entities, by shard, and those that are being loaded.
+    /// Cached entities, charged per shard, and entities that are being loaded.
     pub entities: Account,
-    /// State that cannot be evicted, by namespace: admitted updates with their entities, and outbox messages.
+    /// State that cannot be evicted, charged per namespace: admitted updates with their entities, and outbox messages.
     pub pinned: Account,
-    /// Worker heartbeats, by namespace.
+    /// Worker heartbeats, charged per namespace.
     pub workers: Account,
-    /// Tasks that wait in the shards that this node leads, by shard.
+    /// Tasks that wait in the shards that this node leads, charged per shard.
     pub backlogs: Account,
     /// The task queues that this node brokers.
     pub brokers: Account,
-    /// Deadlines of the next minute, by shard.
+    /// Deadlines of the next minute, charged per shard.
     pub deadlines: Account,
-    /// Histories and visibility records on their way to an archive, by archival URI.
+    /// Histories and visibility records on their way to an archive, charged per archival URI.
     pub archival: Account,
-    /// Requests of outbound calls, by namespace and destination.
+    /// Requests of outbound calls, charged per namespace and destination.
     pub outbound: Account,
     history_reads: Semaphore,
-    /// In units of [`SEARCH_UNIT_BYTES`].
+    /// The memory that searches may reserve, in units of [`SEARCH_UNIT_BYTES`].
     searches: Arc<Semaphore>,
     pressure: Arc<AtomicBool>,
 }
@@ -136,6 +137,7 @@ impl Budget {
         };
         let limit_bytes = self.plan.limit;
         let pressure = resident_bytes > percent(limit_bytes, threshold);
+
         match (self.pressure.swap(pressure, Ordering::Relaxed), pressure) {
             (false, true) => tracing::warn!(resident_bytes, limit_bytes, "memory pressure: rejecting large requests"),
             (true, false) => tracing::info!(resident_bytes, limit_bytes, "memory pressure has ended"),
@@ -150,6 +152,7 @@ impl Budget {
         for (name, bytes) in self.plan.fixed_shares() {
             gauge!("memory_budget_capacity_bytes", "account" => name).set(bytes as f64);
         }
+
         let charged = [
             &self.uploads,
             &self.requests,
@@ -178,6 +181,8 @@ fn percent(bytes: usize, share: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+
+    use bristlecone_proto::Priority;
 
     use super::*;
 

@@ -1,4 +1,4 @@
-//! How a node's memory limit is divided.
+//! Divides a node's memory limit (`--memory-limit`) among storage and the accounts of the memory budget.
 
 use super::percent;
 
@@ -152,7 +152,8 @@ impl Plan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::{Budget, Priority, Tenant};
+    use crate::memory::{Budget, Tenant};
+    use bristlecone_proto::Priority;
 
     #[test]
     fn the_shares_leave_headroom() {

@@ -206,7 +206,9 @@ struct Scan<'a> {
 
 impl Scan<'_> {
     fn message(&mut self, shape: &Shape, bytes: &[u8], mut nesting: Nesting) -> Outcome {
-        if let Some(note) = note_in_place_of(shape, nesting).filter(|_| self.screen.cuts_causes()) {
+        if let Some(note) = note_in_place_of(shape, nesting)
+            && self.screen.cuts_causes()
+        {
             return Ok(Some(note));
         }
         if nesting.messages == DEPTH_MAX {
@@ -233,7 +235,7 @@ impl Scan<'_> {
             let seen = Seen {
                 message: MessageType(shape.index),
                 number,
-                content: field.map(|it| it.content),
+                content: field.map(|field| field.content),
                 encoded,
             };
             self.screen.note(&seen);

@@ -1,10 +1,10 @@
 //! Measures clock skew between nodes, and provides the time that shards use.
 //!
 //! # Contract
-//! Every node broadcasts its wall clock twice a second. A node whose clock is more than 500 ms from the median must not
-//! lead, because its timers would fire early or late. Network delay can only make a peer's clock look slow, never fast.
-//! So the estimate of a peer's clock is the latest time that any of its recent readings implies. The reading of
-//! a distant peer is advanced by half of the fastest round trip before it is recorded.
+//! Every node broadcasts its wall clock in a heartbeat, twice a second. A node whose clock is more than 500 ms from the
+//! median must not lead, because its timers would fire early or late. Network delay can only make a peer's clock look
+//! slow, never fast. The best estimate of a peer's clock is therefore the latest time that any of its recent heartbeats
+//! implies. For a distant peer, half of the fastest round trip is added to a heartbeat's time before it is recorded.
 //!
 //! Shards use [`Clocks`] as their [`Clock`]. They may do so only after a majority of the members, including this node,
 //! has agreed with this node's clock since the process started ([`Clocks::is_trusted`]). A majority is needed because
@@ -30,10 +30,10 @@ use super::stall::{DELAY_MAX, DELAY_MIN, StallDetector};
 
 /// Interval between clock broadcasts, which also serve as liveness heartbeats.
 pub const BROADCAST_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a reading stays valid.
-const READING_TTL: Duration = Duration::from_secs(4);
-/// Readings kept per peer. This is more than arrive within `READING_TTL`.
-const READINGS_MAX: usize = 16;
+/// How long a heartbeat stays valid.
+const HEARTBEAT_TTL: Duration = Duration::from_secs(4);
+/// Heartbeats kept per peer. This is more than arrive within `HEARTBEAT_TTL`.
+const HEARTBEATS_MAX: usize = 16;
 /// Largest offset from the cluster's median clock at which this node may lead.
 pub const CLOCK_SKEW_NANOS_MAX: i64 = 500_000_000;
 /// The wall clock has made a step if, between two reads, it diverges from the monotonic clock by more than this.
@@ -42,14 +42,14 @@ const STEP_NANOS_MIN: i64 = 250_000_000;
 /// that agrees with its clock.
 const STEP_CONFIRMATION_DELAY: Duration = Duration::from_secs(2);
 
-/// This node's wall clock, checked against the readings that its peers broadcast.
+/// This node's wall clock, checked against the heartbeats that its peers broadcast.
 #[derive(Debug)]
 pub struct Clocks {
     clock: Arc<dyn Clock>,
     started: Instant,
     /// Number of members, including this node. It is 0 until the metadata has caught up.
     members: AtomicUsize,
-    readings: Mutex<HashMap<u64, VecDeque<PeerReading>>>,
+    heartbeats: Mutex<HashMap<u64, VecDeque<PeerHeartbeat>>>,
     shard_time: Mutex<Option<ShardTime>>,
     /// When the skew last exceeded the limit, and the skew at that time in nanoseconds.
     last_skew: Mutex<Option<(Instant, i64)>>,
@@ -57,9 +57,9 @@ pub struct Clocks {
     pub stall_detector: StallDetector,
 }
 
-/// A peer's clock reading and the time at which it arrived.
+/// A peer's heartbeat and the time at which it arrived.
 #[derive(Debug, Clone, Copy)]
-struct PeerReading {
+struct PeerHeartbeat {
     at: Instant,
     wall: i64,
     declines_leadership: bool,
@@ -68,7 +68,7 @@ struct PeerReading {
     room: Room,
 }
 
-impl PeerReading {
+impl PeerHeartbeat {
     /// Returns the peer's estimated current time minus `wall`, in nanoseconds.
     fn ahead_of(&self, wall: i64) -> i64 {
         self.wall.saturating_add(nanos(self.at.elapsed())).saturating_sub(wall)
@@ -97,9 +97,11 @@ impl Clock for Clocks {
             agreed: false,
             diverged_at: None,
         });
+
         let expected = known.time.saturating_add(nanos(now - known.at));
         known.at = now;
         known.time = wall;
+
         if !known.agreed {
             known.agreed = self.agrees(wall, self.started);
         } else if wall.saturating_sub(expected).abs() <= STEP_NANOS_MIN {
@@ -113,6 +115,7 @@ impl Clock for Clocks {
         } else {
             known.time = expected;
         }
+
         if planted!(WallClock) { wall } else { known.time }
     }
 }
@@ -124,33 +127,35 @@ impl Clocks {
             clock,
             started: Instant::now(),
             members: AtomicUsize::new(0),
-            readings: Mutex::default(),
+            heartbeats: Mutex::default(),
             shard_time: Mutex::default(),
             last_skew: Mutex::default(),
             stall_detector: StallDetector::default(),
         }
     }
 
-    /// Records a reading that a peer broadcast.
-    pub fn record_reading(&self, node_id: u64, reading: Heartbeat) {
-        let mut readings = self.readings.lock();
-        let readings = readings.entry(node_id).or_default();
-        if readings.len() == READINGS_MAX {
-            readings.pop_front();
+    /// Records a heartbeat that a peer broadcast.
+    pub fn record_heartbeat(&self, node_id: u64, heartbeat: Heartbeat) {
+        let mut heartbeats = self.heartbeats.lock();
+        let heartbeats = heartbeats.entry(node_id).or_default();
+        if heartbeats.len() == HEARTBEATS_MAX {
+            heartbeats.pop_front();
         }
+
         let Heartbeat {
             wall,
             declines_leadership,
             scheduling_delay_us,
             is_too_slow,
             ..
-        } = reading;
-        // If the peer's clock jumped back by more than network delay can explain, it was reset. Drop the readings from
-        // before the reset.
-        readings.retain(|earlier| earlier.wall.saturating_sub(wall) < nanos(READING_TTL));
+        } = heartbeat;
+        // If the peer's clock jumped back by more than network delay can explain, it was reset. Drop the heartbeats
+        // from before the reset.
+        heartbeats.retain(|earlier| earlier.wall.saturating_sub(wall) < nanos(HEARTBEAT_TTL));
+
         let late = Duration::from_micros(scheduling_delay_us.into());
-        let room = reading.room.map_or(Room::AMPLE, Room);
-        readings.push_back(PeerReading {
+        let room = heartbeat.room.map_or(Room::AMPLE, Room);
+        heartbeats.push_back(PeerHeartbeat {
             at: Instant::now(),
             wall,
             declines_leadership,
@@ -160,8 +165,8 @@ impl Clocks {
         });
     }
 
-    /// Returns the reading to broadcast.
-    pub fn reading(&self, declines_leadership: bool) -> Heartbeat {
+    /// Returns the heartbeat to broadcast.
+    pub fn heartbeat(&self, declines_leadership: bool) -> Heartbeat {
         // Reading the clock twice a second keeps slow drift from being mistaken for a step.
         self.wall();
         let scheduling_delay_us = u32::try_from(self.stall_detector.peak_delay().as_micros()).unwrap_or(u32::MAX);
@@ -181,13 +186,13 @@ impl Clocks {
         self.stall_detector.usual_delay() >= DELAY_MAX
     }
 
-    /// Returns whether the peer said so of itself in its latest reading.
+    /// Returns whether the peer reported [`Clocks::is_too_slow`] in its latest heartbeat.
     pub fn is_peer_too_slow(&self, node_id: u64) -> bool {
-        self.readings
+        self.heartbeats
             .lock()
             .get(&node_id)
             .and_then(VecDeque::back)
-            .is_some_and(|reading| reading.is_too_slow)
+            .is_some_and(|heartbeat| heartbeat.is_too_slow)
     }
 
     /// Returns whether this node is, or recently was, starved of CPU or disk time while its peers were not.
@@ -195,8 +200,8 @@ impl Clocks {
         self.stall_detector.is_stalled(self.peer_delays())
     }
 
-    /// Returns whether this node, or most of its peers, recently lacked CPU or disk time. Late messages are then no
-    /// sign of a failure.
+    /// Returns whether this node, or most of its peers, recently had to wait for CPU or disk time. In that case, a late
+    /// message does not mean that its sender has failed.
     pub fn is_starved(&self) -> bool {
         let others = self.peer_delays();
         let starved = others.iter().filter(|delay| **delay >= DELAY_MIN).count();
@@ -204,51 +209,51 @@ impl Clocks {
     }
 
     fn peer_delays(&self) -> Vec<Duration> {
-        let readings = self.readings.lock();
-        let last = readings
+        let heartbeats = self.heartbeats.lock();
+        let last = heartbeats
             .values()
             .filter_map(VecDeque::back)
-            .filter(|reading| reading.at.elapsed() < READING_TTL);
-        last.map(|reading| reading.late).collect()
+            .filter(|heartbeat| heartbeat.at.elapsed() < HEARTBEAT_TTL);
+        last.map(|heartbeat| heartbeat.late).collect()
     }
 
-    /// Returns whether the peer declined leadership in its latest reading.
+    /// Returns whether the peer declined leadership in its latest heartbeat.
     pub fn declines_leadership(&self, node_id: u64) -> bool {
-        let readings = self.readings.lock();
-        readings
+        let heartbeats = self.heartbeats.lock();
+        heartbeats
             .get(&node_id)
             .and_then(VecDeque::back)
-            .is_some_and(|reading| reading.declines_leadership)
+            .is_some_and(|heartbeat| heartbeat.declines_leadership)
     }
 
-    /// Returns the room on the peer's disk, if it has sent a recent reading.
+    /// Returns how much free disk space the peer has, if it has sent a recent heartbeat.
     pub fn room_of(&self, node_id: u64) -> Option<Room> {
-        let readings = self.readings.lock();
-        readings
+        let heartbeats = self.heartbeats.lock();
+        heartbeats
             .get(&node_id)?
             .back()
-            .filter(|reading| reading.at.elapsed() < READING_TTL)
-            .map(|reading| reading.room)
+            .filter(|heartbeat| heartbeat.at.elapsed() < HEARTBEAT_TTL)
+            .map(|heartbeat| heartbeat.room)
     }
 
-    /// Returns when the peer's latest reading arrived, unless it has expired and been dropped.
-    pub fn last_reading_at(&self, node_id: u64) -> Option<Instant> {
-        self.readings
+    /// Returns when the peer's latest heartbeat arrived, unless it has expired and been dropped.
+    pub fn last_heartbeat_at(&self, node_id: u64) -> Option<Instant> {
+        self.heartbeats
             .lock()
             .get(&node_id)
             .and_then(VecDeque::back)
-            .map(|reading| reading.at)
+            .map(|heartbeat| heartbeat.at)
     }
 
-    /// Returns how far the peer's clock appears to be ahead of ours, in nanoseconds, if it has sent a recent reading.
+    /// Returns how far the peer's clock appears to be ahead of ours, in nanoseconds, if it has sent a recent heartbeat.
     pub fn offset_of(&self, node_id: u64) -> Option<i64> {
-        let readings = self.readings.lock();
+        let heartbeats = self.heartbeats.lock();
         let wall = self.clock.wall();
-        let fresh = readings
+        let fresh = heartbeats
             .get(&node_id)?
             .iter()
-            .filter(|reading| reading.at.elapsed() < READING_TTL);
-        fresh.map(|reading| reading.ahead_of(wall)).max()
+            .filter(|heartbeat| heartbeat.at.elapsed() < HEARTBEAT_TTL);
+        fresh.map(|heartbeat| heartbeat.ahead_of(wall)).max()
     }
 
     /// Sets the number of members that count towards a majority, including this node. Call this only once the local
@@ -264,8 +269,8 @@ impl Clocks {
         (agreed || planted!(WallClock)) && self.excessive_skew().is_none()
     }
 
-    /// Returns whether this clock has been compared with the others and is not trusted. During a start, it may be
-    /// neither trusted nor disputed.
+    /// Returns whether this clock has been compared with the peers' clocks and is not trusted. While the node starts,
+    /// the clock may be neither trusted nor disputed.
     pub fn is_disputed(&self) -> bool {
         let knows_members = self.members.load(Ordering::Relaxed) > 0;
         (knows_members && !self.is_trusted() && self.lacks_agreement()) || self.excessive_skew().is_some()
@@ -277,15 +282,16 @@ impl Clocks {
             && !self.shard_time.lock().is_some_and(|shard_time| shard_time.agreed)
     }
 
-    /// Returns whether a majority, including this node, agrees with `wall` in readings received after `since`.
+    /// Returns whether a majority, including this node, agrees with `wall` in heartbeats received after `since`.
     fn agrees(&self, wall: i64, since: Instant) -> bool {
-        let readings = self.readings.lock();
-        let offsets = readings.values().filter_map(|readings| {
-            let fresh = readings
+        let heartbeats = self.heartbeats.lock();
+        let offsets = heartbeats.values().filter_map(|heartbeats| {
+            let fresh = heartbeats
                 .iter()
-                .filter(|reading| reading.at > since && reading.at.elapsed() < READING_TTL);
-            fresh.map(|reading| reading.ahead_of(wall)).max()
+                .filter(|heartbeat| heartbeat.at > since && heartbeat.at.elapsed() < HEARTBEAT_TTL);
+            fresh.map(|heartbeat| heartbeat.ahead_of(wall)).max()
         });
+
         let agreeing = 1 + offsets.filter(|offset| offset.abs() <= CLOCK_SKEW_NANOS_MAX).count();
         let members = self.members.load(Ordering::Relaxed);
         members > 0 && agreeing > members / 2
@@ -306,17 +312,18 @@ impl Clocks {
     pub fn recent_excessive_skew(&self) -> Option<i64> {
         let now = self.excessive_skew().map(|offset| (Instant::now(), offset));
         let mut last_skew = self.last_skew.lock();
-        *last_skew = now.or(last_skew.filter(|(at, _)| at.elapsed() < READING_TTL));
+        *last_skew = now.or(last_skew.filter(|(at, _)| at.elapsed() < HEARTBEAT_TTL));
         last_skew.map(|(_, offset)| offset)
     }
 
     /// Returns how far the median clock is ahead of ours, in nanoseconds, if the skew exceeds the limit.
     pub fn excessive_skew(&self) -> Option<i64> {
         let is_delay = |median: &i64| {
-            // On a starved cluster all readings can be late. Every node would then seem to be ahead, and none would
-            // lead. And a process that was suspended first receives the readings that have waited for it.
+            // Late heartbeats make this node's clock seem to be ahead, so tolerate as much skew as delays can explain.
+            // On a starved cluster all heartbeats can be late, and no node would lead otherwise. Likewise, a process
+            // that was suspended first receives the old heartbeats that were queued for it.
             let starved = if self.is_starved() {
-                nanos(READING_TTL)
+                nanos(HEARTBEAT_TTL)
             } else {
                 CLOCK_SKEW_NANOS_MAX
             };
@@ -326,23 +333,24 @@ impl Clocks {
             .filter(|median| median.abs() > CLOCK_SKEW_NANOS_MAX && !is_delay(median))
     }
 
-    /// Returns how far the median clock is ahead of ours, in nanoseconds, or `None` if no peer has a recent reading.
+    /// Returns how far the median clock is ahead of ours, in nanoseconds, or `None` if no peer has a recent heartbeat.
     pub fn median_offset(&self) -> Option<i64> {
         let wall = self.clock.wall();
         let mut offsets: Vec<i64> = {
-            let mut known = self.readings.lock();
-            known.retain(|_, readings| {
-                readings.retain(|reading| reading.at.elapsed() < READING_TTL);
-                !readings.is_empty()
+            let mut known = self.heartbeats.lock();
+            known.retain(|_, heartbeats| {
+                heartbeats.retain(|heartbeat| heartbeat.at.elapsed() < HEARTBEAT_TTL);
+                !heartbeats.is_empty()
             });
             known
                 .values()
-                .filter_map(|readings| readings.iter().map(|reading| reading.ahead_of(wall)).max())
+                .filter_map(|heartbeats| heartbeats.iter().map(|heartbeat| heartbeat.ahead_of(wall)).max())
                 .collect()
         };
         if offsets.is_empty() {
             return None;
         }
+
         offsets.push(0);
         offsets.sort_unstable();
         // With an even count, use the middle value nearer to ours: two nodes cannot determine which one is wrong.
@@ -379,14 +387,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_the_outlier_reports_skew() {
         let wrong = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
-        wrong.record_reading(
+        wrong.record_heartbeat(
             2,
             Heartbeat {
                 wall: 0,
                 ..Heartbeat::default()
             },
         );
-        wrong.record_reading(
+        wrong.record_heartbeat(
             3,
             Heartbeat {
                 wall: SECOND / 10,
@@ -395,14 +403,14 @@ mod tests {
         );
         assert_eq!(wrong.excessive_skew(), Some(SECOND / 10 - 3_600 * SECOND));
         let right = Clocks::new(Arc::new(Fixed(0)));
-        right.record_reading(
+        right.record_heartbeat(
             1,
             Heartbeat {
                 wall: 3_600 * SECOND,
                 ..Heartbeat::default()
             },
         );
-        right.record_reading(
+        right.record_heartbeat(
             3,
             Heartbeat {
                 wall: SECOND / 10,
@@ -413,7 +421,7 @@ mod tests {
         // A node cannot be outvoted when it is alone or has a single peer.
         let alone = Clocks::new(Arc::new(Fixed(0)));
         assert_eq!(alone.excessive_skew(), None);
-        alone.record_reading(
+        alone.record_heartbeat(
             2,
             Heartbeat {
                 wall: 3_600 * SECOND,
@@ -424,16 +432,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn corrected_clock_replaces_old_readings_and_skew_is_remembered() {
+    async fn corrected_clock_replaces_old_heartbeats_and_skew_is_remembered() {
         let clocks = Clocks::new(Arc::new(Fixed(0)));
         let record = |node, wall| {
-            clocks.record_reading(
+            clocks.record_heartbeat(
                 node,
                 Heartbeat {
                     wall,
                     ..Heartbeat::default()
                 },
-            )
+            );
         };
         record(3, 3_600 * SECOND);
         record(3, 0);
@@ -446,22 +454,22 @@ mod tests {
             (clocks.excessive_skew(), clocks.recent_excessive_skew()),
             (None, Some(3_600 * SECOND))
         );
-        tokio::time::advance(READING_TTL).await;
+        tokio::time::advance(HEARTBEAT_TTL).await;
         assert_eq!(clocks.recent_excessive_skew(), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn delayed_readings_do_not_count_as_skew() {
+    async fn delayed_heartbeats_do_not_count_as_skew() {
         let clocks = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
         for node in [2, 3] {
-            clocks.record_reading(
+            clocks.record_heartbeat(
                 node,
                 Heartbeat {
                     wall: 3_600 * SECOND,
                     ..Heartbeat::default()
                 },
             );
-            clocks.record_reading(
+            clocks.record_heartbeat(
                 node,
                 Heartbeat {
                     wall: 3_597 * SECOND,
@@ -474,14 +482,14 @@ mod tests {
         assert!(!clocks.is_trusted());
         tokio::time::advance(Duration::from_millis(1)).await;
         for node in [2, 3] {
-            clocks.record_reading(
+            clocks.record_heartbeat(
                 node,
                 Heartbeat {
                     wall: 3_600 * SECOND,
                     ..Heartbeat::default()
                 },
             );
-            clocks.record_reading(
+            clocks.record_heartbeat(
                 node,
                 Heartbeat {
                     wall: 3_597 * SECOND,
@@ -498,7 +506,7 @@ mod tests {
         let [own, peer] = [SECOND, 0].map(|wall| Clocks::new(Arc::new(Fixed(wall))));
         let run = |clocks: &Clocks, samples, ms| {
             (0..samples).for_each(|_| clocks.stall_detector.record_delay(Duration::from_millis(ms)));
-            (2..=3).for_each(|node| own.record_reading(node, peer.reading(false)));
+            (2..=3).for_each(|node| own.record_heartbeat(node, peer.heartbeat(false)));
         };
         run(&peer, 20, 60);
         run(&peer, 40, 1);
@@ -514,11 +522,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn readings_that_waited_for_a_suspended_process_do_not_count_as_skew() {
+    async fn heartbeats_that_waited_for_a_suspended_process_do_not_count_as_skew() {
         let clocks = Clocks::new(Arc::new(Fixed(10 * SECOND)));
         clocks.stall_detector.record_delay(Duration::ZERO);
         tokio::time::advance(Duration::from_secs(10)).await;
-        (2..=3).for_each(|node| clocks.record_reading(node, Heartbeat::default()));
+        (2..=3).for_each(|node| clocks.record_heartbeat(node, Heartbeat::default()));
         assert_eq!(clocks.excessive_skew(), None, "before the detector has run");
         clocks.stall_detector.record_delay(Duration::from_secs(10));
         assert_eq!(clocks.excessive_skew(), None);
@@ -552,7 +560,7 @@ mod tests {
         let (wall, clocks) = settable();
         clocks.set_members(3);
         tokio::time::advance(Duration::from_nanos(1)).await;
-        clocks.record_reading(
+        clocks.record_heartbeat(
             2,
             Heartbeat {
                 wall: 0,
@@ -565,14 +573,14 @@ mod tests {
         wall.set(3_600 * SECOND);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(clocks.wall(), SECOND);
-        clocks.record_reading(
+        clocks.record_heartbeat(
             2,
             Heartbeat {
                 wall: SECOND,
                 ..Heartbeat::default()
             },
         );
-        clocks.record_reading(
+        clocks.record_heartbeat(
             3,
             Heartbeat {
                 wall: SECOND,
@@ -587,14 +595,14 @@ mod tests {
         wall.set(7_200 * SECOND);
         assert_eq!(clocks.wall(), SECOND + SECOND / 10);
         tokio::time::advance(Duration::from_millis(500)).await;
-        clocks.record_reading(
+        clocks.record_heartbeat(
             2,
             Heartbeat {
                 wall: 7_200 * SECOND,
                 ..Heartbeat::default()
             },
         );
-        clocks.record_reading(
+        clocks.record_heartbeat(
             3,
             Heartbeat {
                 wall: 7_200 * SECOND,
@@ -611,7 +619,7 @@ mod tests {
         wall.set(1_800 * SECOND);
         tokio::time::advance(Duration::from_secs(1)).await;
         // When two clocks disagree, neither is the outlier.
-        clocks.record_reading(
+        clocks.record_heartbeat(
             2,
             Heartbeat {
                 wall: 0,
@@ -623,7 +631,7 @@ mod tests {
         tokio::time::advance(Duration::from_secs(5)).await;
         assert!(clocks.lacks_agreement() && clocks.is_disputed());
         wall.set(6 * SECOND);
-        clocks.record_reading(
+        clocks.record_heartbeat(
             3,
             Heartbeat {
                 wall: 6 * SECOND,
@@ -647,7 +655,7 @@ mod tests {
         let (wall, clocks) = settable();
         clocks.set_members(3);
         tokio::time::advance(Duration::from_nanos(1)).await;
-        clocks.record_reading(
+        clocks.record_heartbeat(
             3,
             Heartbeat {
                 wall: 0,
@@ -674,16 +682,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn old_readings_do_not_count() {
+    async fn old_heartbeats_do_not_count() {
         let clocks = Clocks::new(Arc::new(Fixed(3_600 * SECOND)));
-        clocks.record_reading(
+        clocks.record_heartbeat(
             2,
             Heartbeat {
                 wall: 0,
                 ..Heartbeat::default()
             },
         );
-        clocks.record_reading(
+        clocks.record_heartbeat(
             3,
             Heartbeat {
                 wall: 0,
@@ -691,7 +699,7 @@ mod tests {
             },
         );
         assert!(clocks.excessive_skew().is_some());
-        tokio::time::advance(READING_TTL).await;
+        tokio::time::advance(HEARTBEAT_TTL).await;
         assert_eq!(clocks.excessive_skew(), None);
     }
 
@@ -700,7 +708,7 @@ mod tests {
         let clocks = Clocks::new(Arc::new(Fixed(SECOND)));
         assert!(!clocks.declines_leadership(2));
         for declines_leadership in [true, false] {
-            clocks.record_reading(
+            clocks.record_heartbeat(
                 2,
                 Heartbeat {
                     wall: SECOND,

@@ -2,9 +2,11 @@
 //!
 //! # Contract
 //! A node keeps a *reserve* of 5 % or 1 GiB, whichever is less, beyond the space that its flushes and compactions need.
-//! Work stops in stages as the [`Room`] shrinks. If something else fills the disk, the node frees most of a ballast
-//! file, and the rest if a start needs it. The ballast grows with the store, so that freeing it leaves room for the
-//! flush and the compaction without which deletions free nothing.
+//! Work stops in stages as the free space ([`Room`]) shrinks.
+//!
+//! The node also keeps a *ballast* file, which only occupies space. If another program fills the disk, the node frees
+//! most of the ballast, and frees the rest if it needs the space to start. Deleting rows frees no space until a flush
+//! and a compaction have run, so the ballast grows with the store to leave room for both.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -127,13 +129,13 @@ impl Disk {
             available,
         };
         self.growth.lock().record(available.saturating_sub(free_min(space)));
-        (self.room()
-            < if shedding {
-                Room::FOR_RECOVERY
-            } else {
-                Room::FOR_NEW_WORK
-            })
-        .then(|| {
+
+        let room_min = if shedding {
+            Room::FOR_RECOVERY
+        } else {
+            Room::FOR_NEW_WORK
+        };
+        (self.room() < room_min).then(|| {
             let needed = Room::FOR_RECOVERY.free_bytes(space.total, working).div_ceil(MIB);
             format!("the disk has {} MiB free, {needed} are needed", space.free / MIB)
         })

@@ -1,9 +1,10 @@
-//! Predicts when a disk will be full, from the free space of up to the last day.
+//! Predicts when a disk will be full, from measurements of its free space over the last day at most.
 //!
 //! # Contract
-//! Each period counts with its most free space, which hides compactions and snapshots in transfer. Both halves of the
-//! history must show growth, and the slower one counts, so a single large file predicts nothing. A prediction reaches
-//! at most a hundred times as far as the history, which begins anew when the node restarts.
+//! Measurements are grouped into periods. Each period keeps only its highest free space, so the temporary files of
+//! compactions and snapshots do not count. Usage must have grown in both halves of the history, and the slower rate is
+//! used, so a single large file causes no prediction. A prediction looks ahead at most a hundred times the length of
+//! the history. The history is lost when the node restarts.
 
 use std::collections::VecDeque;
 use std::time::Duration;

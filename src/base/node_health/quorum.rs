@@ -2,8 +2,10 @@
 //!
 //! # Contract
 //! A group needs a majority of each of its voter sets. It has two sets during a membership change, and otherwise one.
-//! An election is not a loss of quorum, because a majority is still live. [`ReplicaState`] is the one definition of
-//! what a replica can do for its group: a node that responds does not make its replicas live.
+//! An election is not a loss of quorum, because a majority is still live.
+//!
+//! A node may respond although one of its replicas cannot vote or store entries. All code therefore uses
+//! [`ReplicaState`] to decide what a replica can do for its group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,30 +20,31 @@ use tokio::sync::watch;
 
 use super::stall::DELAY_MAX;
 
-/// A replica that lacks more entries is far behind. A busy shard commits about this many per second.
+/// A replica is far behind if it is missing more entries than this. A busy shard commits about this many per second.
 const LAG_ENTRIES_MAX: u64 = 1_000;
-/// The end of the error for a lost quorum.
+/// The last sentence of the error for a lost quorum. [`for_read`] removes it.
 const OPEN_OUTCOME: &str = ". A change that was in progress may still take effect";
 
 /// The health of a replica, ordered from worst to best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReplicaState {
-    /// Its node does not report it.
+    /// The node is not responding, or does not report this replica.
     Down,
-    /// It has lost entries that it had acknowledged.
+    /// The replica has lost entries that it had acknowledged.
     Suspended,
-    /// It takes no entries, as when its disk hangs or is full.
+    /// The replica accepts no entries, for example because its disk hangs or is full.
     Stalled,
-    /// It votes, but takes entries only after a snapshot, which may take hours.
+    /// The replica votes, but needs a snapshot before it can accept entries. That may take hours.
     Copying,
-    /// It takes entries, but its node is so full or so slow that work would stop if the group depended on it.
+    /// The replica accepts entries, but its node is so full or so slow that work would stop if the group needed it.
     Impaired,
-    /// The group can rely on it if another replica fails.
+    /// The group can rely on this replica if another one fails.
     Sound,
 }
 
 impl ReplicaState {
-    /// Judges the replica on `node` by the report of the group's `leader`, its `own` report, and its node's `status`.
+    /// Determines the state of the replica on `node` from three reports: the group's status on the `leader`, the
+    /// replica's `own` status, and the `status` of its node.
     pub fn of(leader: &GroupStatus, node: u64, own: Option<&GroupStatus>, status: Option<&NodeStatus>) -> Self {
         let Some(own) = own else { return Self::Down };
         let own_state = if own.is_suspended() {
@@ -55,6 +58,7 @@ impl ReplicaState {
         } else {
             Self::Sound
         };
+
         own_state.min(Self::seen_by_leader(
             leader,
             node,
@@ -67,12 +71,13 @@ impl ReplicaState {
         self >= Self::Copying
     }
 
-    /// Returns whether it helps to commit an entry now.
+    /// Returns whether the replica can help to commit an entry now.
     pub fn is_replicating(self) -> bool {
         self >= Self::Impaired
     }
 
-    /// Judges a replica that is known to have the entries up to `held`.
+    /// Determines a replica's state from the leader's report alone. The replica is known to have the entries up to
+    /// index `held`.
     fn seen_by_leader(leader: &GroupStatus, node: u64, held: u64) -> Self {
         if leader.suspended.contains(&node) {
             Self::Suspended
@@ -114,6 +119,7 @@ impl Redundancy {
     pub fn of_voters(sets: &[&[u64]], is_live: impl Fn(u64) -> bool) -> Self {
         let voters: BTreeSet<u64> = sets.iter().flat_map(|set| set.iter().copied()).collect();
         let (live, down): (Vec<u64>, Vec<u64>) = voters.into_iter().partition(|node| is_live(*node));
+
         let spare = |set: &&[u64]| {
             set.iter()
                 .filter(|node| live.contains(node))
@@ -159,8 +165,8 @@ impl LostQuorums {
     /// Checks a group before a call waits for it.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if the group has lost its quorum. The message starts with `quorum lost`. It leaves the outcome
-    /// open, because an earlier attempt of the call may be in a log, and commit when the quorum returns.
+    /// `UNAVAILABLE` if the group has lost its quorum. The message starts with `quorum lost`. It says that the outcome
+    /// is unknown, because an earlier attempt of the call may be in a log, and may commit when the quorum returns.
     pub fn check(&self, group_id: u64) -> Result<(), Rejection> {
         match self.groups.borrow().get(&group_id) {
             None => Ok(()),
@@ -192,7 +198,8 @@ impl LostQuorums {
     }
 }
 
-/// Adapts the error of [`LostQuorums::check`] to a call that changes nothing. Other errors stay as they are.
+/// Removes the remark about an unknown outcome from the error of [`LostQuorums::check`], for a call that only reads.
+/// Other errors stay as they are.
 pub fn for_read(mut rejection: Rejection) -> Rejection {
     if rejection.cause() == Cause::QuorumLost {
         rejection.message = rejection.message.replace(OPEN_OUTCOME, "");
@@ -200,7 +207,8 @@ pub fn for_read(mut rejection: Rejection) -> Rejection {
     rejection
 }
 
-/// Returns whether a replica whose log ends at index `held` lacks many of the `leader`'s entries, or needs a snapshot.
+/// Returns whether a replica whose log ends at index `held` is missing many of the `leader`'s entries, or needs a
+/// snapshot.
 pub fn is_far_behind(leader: &GroupStatus, held: u64) -> bool {
     leader.last_index.saturating_sub(held) > LAG_ENTRIES_MAX || held < leader.purged_index
 }

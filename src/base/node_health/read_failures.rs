@@ -1,4 +1,4 @@
-//! Stops the node when a read finds corrupt data. It then repairs itself if it can (`node/repair`).
+//! Stops the node when a read finds corrupt data. It then repairs itself if it can (`node/recovery/repair`).
 
 use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::state::Error;

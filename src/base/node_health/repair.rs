@@ -1,4 +1,5 @@
-//! The status of a node's repairs, and of the replicas that it found to differ.
+//! The status of a node's self-repair, for status reports and metrics. It includes *disputes*: differences between the
+//! replicas of a shard for which no majority shows which replica is right.
 
 use std::collections::BTreeMap;
 

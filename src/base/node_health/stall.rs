@@ -6,10 +6,11 @@
 //! container limit, a noisy neighbour or a failing disk. A stalled node transfers leadership, because a slow leader
 //! delays every request, whereas a slow follower delays none. If all nodes are late, the cause is load, and leadership
 //! stays where it is. Nodes compare their median delays, so a single long pause, such as a suspended process, has no
-//! effect. Overloaded nodes are late in turns, so each reports its recent peak to the others.
+//! effect. Under overload, nodes are late at different moments, so each reports its recent peak delay to the others.
 //!
 //! These samples miss a slow disk that is rarely busy, so the duration of a sync counts towards
-//! [`StallDetector::usual_delay`] too. Even an idle member syncs once a second, for its run history.
+//! [`StallDetector::usual_delay`] too. There are always syncs to measure: even an idle member writes to its log once a
+//! second (see `src/transport/history.rs`).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -111,7 +112,8 @@ impl StallDetector {
 
     /// Returns whether this node is stalled or still in its cooldown. `others` holds the peak delay of each peer.
     pub fn is_stalled(&self, others: Vec<Duration>) -> bool {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         let own = state
             .medians
             .iter()

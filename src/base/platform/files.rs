@@ -1,4 +1,5 @@
-//! Files and file systems.
+//! File operations that differ between operating systems: unnamed files, reserving space, identifying a file system,
+//! and finding the process that holds a lock.
 
 use std::fs::{File, OpenOptions};
 use std::io;

@@ -1,4 +1,5 @@
-//! Everything that only Linux has. On other systems a measurement is unknown, and a feature has a portable substitute.
+//! Wraps the system calls and `/proc` files that only Linux has. On other systems, a measurement is reported as
+//! unknown, and an operation uses a portable substitute.
 
 mod files;
 pub mod other_processes;

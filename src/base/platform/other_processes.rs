@@ -1,4 +1,4 @@
-//! The usage of other processes, for benchmarks.
+//! Reads the resource usage of other processes, so that a benchmark can report what the server consumes.
 
 use std::collections::HashMap;
 use std::fs;

@@ -3,12 +3,11 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use bristlecone_machine::camel;
-use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::enums::v1::ResourceExhaustedScope;
 use bristlecone_proto::temporal::api::errordetails::v1::ResourceExhaustedFailure;
+use bristlecone_proto::{Message, camel};
 use metrics::{Counter, Histogram};
 
 use super::{Group, Labels, Namespace, Registrar};
@@ -43,7 +42,7 @@ const CALLER_FAULTS: [i32; 8] = [1, 3, 5, 6, 7, 9, 11, 16];
 pub enum Service {
     /// The API.
     Frontend,
-    /// Our admin service, which Temporal lacks.
+    /// Our admin service, which Temporal does not have.
     Admin,
     /// The shards.
     History,
@@ -122,7 +121,8 @@ impl Service {
         series.requests.increment(1);
         series.latency.record(took);
         if let Some(rejection) = failure {
-            let ([operation, caller, role], error_type) = (labels, error_type(rejection));
+            let [operation, caller, role] = labels;
+            let error_type = error_type(rejection);
             let labels = [operation, caller, role, ("error_type", &*error_type)];
             namespace.counter("client_errors", &labels, &[]).increment(1);
         }

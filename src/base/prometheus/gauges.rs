@@ -1,4 +1,5 @@
-//! Gauges of namespaces that are computed anew in every round.
+//! Per-namespace gauges whose values are recomputed each time the node samples its metrics. A series that gets no value
+//! in a sampling round is removed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,15 +1,16 @@
-//! The series of each namespace, and the limits on them.
+//! Creates the metric series of each namespace, and limits them so that callers cannot make a scrape grow without
+//! bound.
 //!
 //! # Contract
 //! Labels are of two kinds. A *fixed* label has one of a few values that the server defines, such as the name of an
 //! RPC. A *chosen* label has a value that a caller made up, such as the name of a task queue.
 //!
-//! All namespaces share one budget, measured in bytes of a scrape. A namespace may grow only while it holds less than a
-//! fraction of the budget that is still free, so the more one takes, the less it gets, and room remains for the others.
-//! Chosen labels get a smaller fraction, and can never take the last quarter of the budget.
+//! All namespaces share one budget, measured in bytes of a scrape. A namespace may add a series only while it holds
+//! less than a fraction of the budget that is still free, so room always remains for other namespaces. Series with
+//! chosen labels get a smaller fraction, and can never use the last quarter of the budget.
 //!
 //! No event is lost. If a new series does not fit, its chosen labels become `__other__`. If that does not fit either,
-//! so does its namespace.
+//! its `namespace` label becomes `__other__` too.
 
 use std::any::{Any, TypeId};
 use std::collections::BTreeMap;

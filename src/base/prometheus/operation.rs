@@ -1,6 +1,7 @@
 //! Temporal's metrics for the work behind its API: persistence calls, visibility queries and history tasks.
 //!
-//! None of these is a separate component here. The catalog says which of our operations each name stands for.
+//! Bristlecone has no separate components for this work, but emits the metrics so that Temporal's dashboards work.
+//! `catalog/persistence.rs` says which of our operations each name stands for.
 
 use std::time::Duration;
 

@@ -5,7 +5,8 @@
 //! recorder of `metrics-exporter-prometheus` is not used because it buffers every sample of a histogram, and can remove
 //! a series only by a timeout that also disconnects the handles to it.
 //!
-//! A transient series is removed once no handle to it is held, and every [`Sampler`] has ended a round without it.
+//! A *transient* series describes something that can go away, such as a replica. It is removed once no handle to it is
+//! held, and every [`Sampler`] has finished a round without setting it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write;
@@ -294,7 +295,7 @@ impl GaugeFn for Series {
 
 impl HistogramFn for Series {
     fn record(&self, value: f64) {
-        // One value that is not finite would spoil the sum for good.
+        // One value that is not finite would spoil the sum permanently.
         if let Kind::Histogram(buckets) = self.kind
             && value.is_finite()
             && let Some(bucket) = self

@@ -1,4 +1,4 @@
-//! Remembers the clients that connect with a certificate which expires soon.
+//! Remembers the clients that connect with a certificate which expires soon, so that the node can warn the operator.
 
 use std::collections::BTreeMap;
 
@@ -26,12 +26,15 @@ impl ExpiringClients {
             .chain(&leaf.dns_names)
             .find(|name| !name.is_empty());
         let name = format!("{:.256}", name.map_or("", String::as_str));
-        let lasting = chain
-            .iter()
-            .filter(|it| it.not_after >= now && it.not_after - it.not_before > MEMORY_SECONDS);
+        let lasting = chain.iter().filter(|certificate| {
+            certificate.not_after >= now && certificate.not_after - certificate.not_before > MEMORY_SECONDS
+        });
         let mut clients = self.0.lock();
         clients.remove(&name);
-        if let Some(expires) = lasting.filter(|it| it.expires_soon(now)).map(|it| it.not_after).min()
+        if let Some(expires) = lasting
+            .filter(|certificate| certificate.expires_soon(now))
+            .map(|certificate| certificate.not_after)
+            .min()
             && clients.len() < CLIENTS_MAX
         {
             clients.insert(name, (expires, now));

@@ -62,7 +62,7 @@ pub struct Accepted {
 
 /// Limits the CPU time and the log lines of one port's handshakes.
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(super) struct HandshakeLimiter {
     /// Only the first handshake of each queue waits for a thread.
     queues: Vec<Mutex<()>>,
     hasher: RandomState,
@@ -122,7 +122,7 @@ pub async fn accept(tls: Option<&ServerTls>, port: Port, mut socket: TcpStream, 
             });
         }
         Ok(Some(Err((failure, socket)))) => {
-            tls.gate(port).report(port, peer, &failure?);
+            tls.limiter(port).report(port, peer, &failure?);
             linger(socket?).await;
         }
         Ok(None) => {}
@@ -145,7 +145,7 @@ async fn handshake(
     let owned = tls.clone();
     let answer = move || owned.config(port).map(|config| hello.into_stream(Arc::new(config)));
     let rest = tls
-        .gate(port)
+        .limiter(port)
         .run(peer, answer)
         .await
         .map_err(|error| (io::Error::other(error), None))?;
@@ -171,7 +171,7 @@ impl Port {
     }
 }
 
-impl Gate {
+impl HandshakeLimiter {
     pub fn new(tasks: Tasks) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         Self {
@@ -230,7 +230,8 @@ impl Failure {
             ),
             InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => (
                 "unknown_client_ca",
-                "the client's certificate is not from a CA in --tls-client-ca, or it lacks an intermediate certificate",
+                "the client's certificate is not from a CA in --tls-client-ca, or an intermediate certificate is \
+                 missing",
             ),
             InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => (
                 "expired_client_certificate",
@@ -275,21 +276,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_flood_from_one_address_does_not_hold_up_another() {
-        let gate = Gate {
+        let limiter = HandshakeLimiter {
             threads: Arc::new(Semaphore::new(1)),
-            ..Gate::new(Tasks::threaded())
+            ..HandshakeLimiter::new(Tasks::threaded())
         };
-        let queue = |address: &IpAddr| gate.hasher.hash_one(address) as usize % QUEUES;
+        let queue = |address: &IpAddr| limiter.hasher.hash_one(address) as usize % QUEUES;
         let flood = IpAddr::from([10, 0, 0, 0]);
         let honest = (1..=255)
             .map(|host| IpAddr::from([10, 0, 0, host]))
             .find(|other| queue(other) != queue(&flood));
         let honest = honest.expect("another queue");
         let order = Arc::new(parking_lot::Mutex::new(Vec::new()));
-        let held = gate.threads.acquire().await;
+        let held = limiter.threads.acquire().await;
         let handshakes = join_all([flood; 20].into_iter().chain([honest]).map(|peer| {
             let order = Arc::clone(&order);
-            gate.run(peer, move || order.lock().push(peer))
+            limiter.run(peer, move || order.lock().push(peer))
         }));
         tokio::join!(biased; handshakes, async { drop(held) });
         assert_eq!(order.lock().iter().position(|peer| *peer == honest), Some(1));

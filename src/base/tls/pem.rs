@@ -166,7 +166,7 @@ fn check_leaf(leaf: &CertificateInfo, purpose: Purpose, now: i64) -> Result<(), 
         ))
     } else if leaf.is_ca {
         Err(format!(
-            "is a CA certificate (CA:TRUE); issue a {purpose} certificate with it, and use that"
+            "is a CA certificate (CA:TRUE); issue a {purpose} certificate with it, and use the new certificate"
         ))
     } else if !leaf.purposes.contains(&purpose) {
         Err(format!(

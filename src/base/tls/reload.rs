@@ -1,4 +1,5 @@
-//! A value that is built from a set of files, and built again when they change.
+//! Reloads certificates, keys and similar files while the node runs. A caller names the files and a function that
+//! builds a value from them, and the value is rebuilt whenever they change.
 //!
 //! # Contract
 //! - Files are compared by content, so it does not matter how they are replaced: in place, by renaming, or by swapping
@@ -22,7 +23,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 use super::pem::Pem;
-use crate::config::{HUNG_READS_MAX, LOAD_TIMEOUT, is_special, read_file, read_with_timeout};
+use crate::config_file::{HUNG_READS_MAX, LOAD_TIMEOUT, is_special, read_file, read_with_timeout};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between the two reads that must agree on a change.

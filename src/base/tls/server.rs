@@ -19,10 +19,9 @@ use rustls::version::{TLS12, TLS13};
 use tokio::time::{Instant, sleep};
 
 use super::expiring_clients::ExpiringClients;
-use super::handshake::{Gate, Port};
+use super::handshake::{HandshakeLimiter, Port};
 use super::reload::{Files, Reloadable};
 use super::{ALPN_HTTP2, CertificateInfo, ClientAuth, Purpose, TlsOptions, TlsVersion, format_time, pem, unix_now};
-use crate::config::{Problem, Severity};
 
 /// Interval between updates of the expiry gauges.
 const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,8 +38,8 @@ struct Shared {
     identity: Reloadable<Identity>,
     client_cas: Option<Reloadable<ClientCas>>,
     clients: ExpiringClients,
-    api_gate: Gate,
-    metrics_gate: Gate,
+    api_limiter: HandshakeLimiter,
+    metrics_limiter: HandshakeLimiter,
 }
 
 struct Identity {
@@ -75,8 +74,8 @@ impl ServerTls {
             let cas = Reloadable::load("tls_client_ca", paths, tasks, move |files| ClientCas::new(files, &path));
             client_cas = Some(cas.await?);
         }
-        let api_gate = Gate::new(tasks.clone());
-        let metrics_gate = Gate::new(tasks.clone());
+        let api_limiter = HandshakeLimiter::new(tasks.clone());
+        let metrics_limiter = HandshakeLimiter::new(tasks.clone());
         let options = options.clone();
         let clients = ExpiringClients::default();
         let shared = Arc::new(Shared {
@@ -84,8 +83,8 @@ impl ServerTls {
             identity,
             client_cas,
             clients,
-            api_gate,
-            metrics_gate,
+            api_limiter,
+            metrics_limiter,
         });
         tasks.spawn(report_expiry(Arc::downgrade(&shared)));
         Ok(Some(Self(shared)))
@@ -131,24 +130,21 @@ impl ServerTls {
         earliest.into_iter().filter_map(describe).collect()
     }
 
-    /// Checks the files as [`ServerTls::load`] does, blocking the calling thread. Returns the problems of the
-    /// certificate with its key, and of the client CAs.
-    pub fn check(options: &TlsOptions) -> Vec<(PathBuf, Vec<Problem>)> {
+    /// Checks the files as [`ServerTls::load`] does, blocking the calling thread. Returns the expiry warnings or the
+    /// error for the certificate with its key, and for the client CAs.
+    pub fn check(options: &TlsOptions) -> Vec<(PathBuf, anyhow::Result<Vec<String>>)> {
         let identity = Files::read([&options.cert, &options.key]).and_then(|files| Identity::new(&files, options));
         let mut checked = vec![(&options.cert, identity.map(|identity| identity.chain))];
         if let Some(path) = &options.client_ca {
             let cas = Files::read([path]).and_then(|files| ClientCas::new(&files, path));
             checked.push((path, cas.map(|cas| cas.certificates)));
         }
-        let problems = |path: &Path, loaded: anyhow::Result<Vec<CertificateInfo>>| match loaded {
-            Ok(certificates) => expiry_warnings(path, &certificates)
-                .map(|text| Problem::new(Severity::Warning, None, "", text))
-                .collect(),
-            Err(error) => vec![Problem::new(Severity::Error, None, "", format_args!("{error:#}"))],
-        };
         checked
             .into_iter()
-            .map(|(path, loaded)| (path.clone(), problems(path, loaded)))
+            .map(|(path, loaded)| {
+                let warnings = loaded.map(|certificates| expiry_warnings(path, &certificates).collect());
+                (path.clone(), warnings)
+            })
             .collect()
     }
 
@@ -158,10 +154,10 @@ impl ServerTls {
         (self.0.identity.current().chain.clone(), client_cas.unwrap_or_default())
     }
 
-    pub(super) fn gate(&self, port: Port) -> &Gate {
+    pub(super) fn limiter(&self, port: Port) -> &HandshakeLimiter {
         match port {
-            Port::Api | Port::Http => &self.0.api_gate,
-            Port::Metrics => &self.0.metrics_gate,
+            Port::Api | Port::Http => &self.0.api_limiter,
+            Port::Metrics => &self.0.metrics_limiter,
         }
     }
 

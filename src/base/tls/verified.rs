@@ -1,4 +1,5 @@
-//! Follows whether the certificate of a connected client is still trusted.
+//! Tracks whether the certificate of a connected client is still trusted. A connection can outlive that trust, for
+//! example when the operator removes a client CA.
 
 use std::sync::Arc;
 use std::time::Duration;

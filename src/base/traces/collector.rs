@@ -28,7 +28,7 @@ use tonic::transport::{Channel, Endpoint};
 use url::{Position, Url};
 
 use super::{Protocol, TraceOptions, parse_headers};
-use crate::config::read_file;
+use crate::config_file::read_file;
 use crate::tls::client::{Trust, client_config, connect_tcp};
 use crate::tls::pem::{Pem, certified_key};
 use crate::tls::{ALPN_HTTP2, Purpose, Stream, unix_now};

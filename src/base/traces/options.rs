@@ -142,11 +142,10 @@ pub fn parse_headers<'a>(entries: impl Iterator<Item = &'a str>) -> anyhow::Resu
     ensure!(pairs.len() <= HEADERS_MAX, "there are more than {HEADERS_MAX} headers");
     let mut headers = HeaderMap::new();
     for (name, value) in pairs {
-        let name: HeaderName = name
-            .parse()
-            .context("a name has characters that a header cannot have")?;
-        let value = HeaderValue::from_str(&value).ok().filter(|_| value.is_ascii());
-        let mut value = value.with_context(|| format!("the value of {name} is not printable ASCII"))?;
+        let name: HeaderName = name.parse().context("a header name contains invalid characters")?;
+        let not_printable = || format!("the value of {name} is not printable ASCII");
+        ensure!(value.is_ascii(), not_printable());
+        let mut value = HeaderValue::from_str(&value).ok().with_context(not_printable)?;
         value.set_sensitive(true);
         headers.insert(name, value);
     }

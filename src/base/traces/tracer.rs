@@ -1,8 +1,9 @@
 //! A node's tracer: decides which requests are traced, and queues their spans for export.
 //!
 //! # Contract
-//! The limit on spans per second admits or skips all spans that a request has on this node. A request needs a free
-//! token, and each of its spans then takes one, even if that puts the bucket in debt.
+//! A token bucket limits the spans per second. So that traces are complete, the limit keeps or skips all of a request's
+//! spans on this node together. A request is traced only if a token is free. Each of its spans then takes a token, even
+//! if that puts the bucket in debt.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -25,7 +26,7 @@ use crate::rate_limit::{Rate, TokenBucket};
 pub(super) const QUEUE_MAX: usize = 4_096;
 /// How long a stopping node waits for its last spans to be exported.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(1);
-// A request is admitted while the bucket lacks less than this many seconds' worth of tokens.
+// A request is admitted while the bucket is missing less than this many seconds' worth of tokens.
 /// Traces that start here are skipped first, so that the calls of workers do not crowd out the traces of applications.
 const ROOT_SECONDS: f64 = 0.5;
 const CALLER_SECONDS: f64 = 1.0;

@@ -47,13 +47,16 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut deletions = Vec::new();
     for archive in &archives {
         let deletion = archive.plan_deletion(&args.workflow_id, args.run_id.as_deref()).await?;
-        histories = histories + deletion.histories;
-        records = records + deletion.records;
+        histories += deletion.histories;
+        records += deletion.records;
         run_ids.extend(deletion.runs.values().map(|run| run.run_id.clone()));
         deletions.push(deletion);
     }
     if run_ids.is_empty() {
-        bail!("the archive has no such run of workflow {:?}", args.workflow_id);
+        bail!(
+            "the archive has no such run of workflow {:?}; check the ids and the namespace",
+            args.workflow_id
+        );
     }
     if args.all_runs && !args.dry_run {
         let id = &args.workflow_id;
@@ -68,13 +71,16 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     if !args.dry_run {
         for (archive, deletion) in archives.iter().zip(&deletions) {
             let delete = async {
-                // The other part of a run may not have been uploaded yet.
+                // A run's history or visibility record may not have been uploaded yet, so the other archive needs
+                // tombstones too.
                 for other in archives.iter().filter(|other| !std::ptr::eq(**other, *archive)) {
                     other.put_tombstones(deletion).await?;
                 }
                 archive.delete(deletion).await
             };
-            delete.await.context("the deletion is incomplete; repeat the command")?;
+            delete
+                .await
+                .context("the deletion is incomplete; repeat the command to finish it")?;
         }
     }
     match args.output {

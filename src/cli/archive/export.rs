@@ -35,7 +35,7 @@ pub(crate) struct Args {
         value_name = "NAME"
     )]
     namespace: String,
-    /// Export this workflow: all of its runs with --dir, and otherwise the one that closed last.
+    /// Export this workflow. With --dir, all of its runs are exported. Otherwise only the run that closed last is.
     #[arg(
         long,
         short,
@@ -47,7 +47,7 @@ pub(crate) struct Args {
     /// Export only this run of the workflow.
     #[arg(long, short, value_name = "ID", requires = "workflow_id", conflicts_with = "query")]
     run_id: Option<String>,
-    /// Export the runs that match this visibility query. An empty query matches all but batch jobs.
+    /// Export the runs that match this visibility query. An empty query matches all runs except batch jobs.
     #[arg(long, short, value_name = "QUERY", requires = "dir")]
     query: Option<String>,
     /// Write one file per run to this directory, and print the paths [default: print the history].
@@ -96,7 +96,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         Some(query) => {
             namespace
                 .search(query, async |runs| exporter.export(runs).await)
-                .await?
+                .await?;
         }
         None => exporter.export(runs).await?,
     }

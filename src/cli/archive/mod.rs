@@ -25,10 +25,12 @@ pub(super) enum Command {
     /// Write archived histories as JSON for the SDKs' replayers. Needs no running cluster.
     #[command(after_help = help::ARCHIVE_EXPORT)]
     Export(export::Args),
-    /// Erase a workflow's histories and visibility records from an archive permanently. Needs no running cluster.
+    /// Permanently delete a workflow's histories and visibility records from an archive. Needs no running cluster.
     #[command(after_help = help::ARCHIVE_DELETE)]
     Delete(delete::Args),
-    /// Change the archival URI of namespaces, after their archive was copied elsewhere or lost. Copies nothing.
+    /// Point namespaces at a new archival URI, after their archive was moved or lost.
+    ///
+    /// This does not copy any data. To keep the archived runs, copy the archive to the new URI first.
     #[command(after_help = help::ARCHIVE_RELOCATE)]
     Relocate(relocate::Args),
 }

@@ -1,4 +1,4 @@
-//! `bristlecone archive relocate`: points the namespaces that archive to one URI at another.
+//! `bristlecone archive relocate`: changes the archival URI of all namespaces that use a given URI.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(crate) struct Args {
     /// The current URI. Paths below it are relocated too. It need not be reachable.
     #[arg(long, value_name = "URI")]
     from: String,
-    /// The new URI, which the nodes' --archival-uri or --archival-allow must include.
+    /// The new URI. It must be allowed by the nodes' --archival-uri or --archival-allow.
     #[arg(long, value_name = "URI")]
     to: String,
     /// Continue even if the new URI has no copy of the archive.
@@ -47,19 +47,19 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         .namespaces;
     match args.target.output {
         Output::Json => {
-            let to_json = |it: &NamespaceArchive| {
+            let to_json = |archive: &NamespaceArchive| {
                 json!({
-                    "namespace": it.namespace,
-                    "history_uri": it.history_uri,
-                    "visibility_uri": it.visibility_uri,
+                    "namespace": archive.namespace,
+                    "history_uri": archive.history_uri,
+                    "visibility_uri": archive.visibility_uri,
                 })
             };
             print_json(&json!({ "namespaces": Vec::from_iter(namespaces.iter().map(to_json)) }));
         }
         Output::Table => {
             let mut rows = table(&["NAMESPACE", "HISTORY URI", "VISIBILITY URI"]);
-            for it in namespaces {
-                rows.add_row([it.namespace, it.history_uri, it.visibility_uri]);
+            for archive in namespaces {
+                rows.add_row([archive.namespace, archive.history_uri, archive.visibility_uri]);
             }
             print_line(&rows);
         }

@@ -1,4 +1,5 @@
-//! The flags that say where an archive is, and the search for a namespace in it.
+//! Opens an archive and finds a namespace in it, for the commands that read archives without a cluster. Also defines
+//! their shared flags.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -26,7 +26,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     };
     let mut admin = args.target.connect(REQUEST_TIMEOUT).await?;
     let status = admin.archive_status(request).await.map_err(rpc_error)?.into_inner();
-    let healthy = status.missing_shards.is_empty() && status.namespaces.iter().all(|it| it.errors.is_empty());
+    let healthy =
+        status.missing_shards.is_empty() && status.namespaces.iter().all(|namespace| namespace.errors.is_empty());
     match args.target.output {
         Output::Json => {
             print_json(&json!({

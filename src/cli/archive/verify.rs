@@ -170,7 +170,7 @@ fn print_table(reports: &[Report]) {
         if *unchecked > 0 {
             print_line(format_args!(
                 "{name}: the histories of {unchecked} records are below another URI; to check them, pass that URI to \
-                 --from and this one to --visibility-from"
+                 --from and the URI of the records to --visibility-from"
             ));
         }
         if *ignored > 0 {

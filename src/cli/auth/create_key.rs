@@ -14,7 +14,7 @@ use crate::output::{self, print_json, print_line};
 pub(crate) struct Args {
     /// A name for the key, which appears in `auth key list` and in the audit log. It need not be unique.
     name: String,
-    /// The key's role: read, write or admin; or tasks, for a worker; or metrics, for scraping metrics.
+    /// The key's role: read, write, admin, tasks (for workers) or metrics (for scraping metrics).
     #[arg(long, value_parser = role)]
     role: String,
     /// A namespace in which the role applies. May be repeated.

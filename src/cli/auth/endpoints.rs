@@ -1,4 +1,4 @@
-//! `bristlecone auth endpoint set` and `list`: the namespaces that may call each Nexus endpoint.
+//! `bristlecone auth endpoint set` and `list`: change and show which namespaces may call each Nexus endpoint.
 
 use bristlecone_proto::admin::{ListEndpointCallersRequest, SetEndpointCallersRequest};
 use serde_json::{Value, json};
@@ -56,7 +56,7 @@ fn print(endpoints: &[SetEndpointCallersRequest], output: Output) {
     if output == Output::Json {
         let shown = endpoints
             .iter()
-            .map(|it| json!({ "endpoint": it.endpoint, "any": it.any, "callers": it.namespaces }));
+            .map(|entry| json!({ "endpoint": entry.endpoint, "any": entry.any, "callers": entry.namespaces }));
         return print_json(&shown.collect::<Value>());
     }
     let mut rows = table(&["ENDPOINT", "CALLERS"]);

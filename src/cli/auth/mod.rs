@@ -19,7 +19,7 @@ pub(super) enum Command {
     /// Limit the namespaces that may call a Nexus endpoint. Requires the cluster's admin role.
     #[command(subcommand)]
     Endpoint(EndpointCommand),
-    /// Rotate the key that signs task tokens and page tokens, and end all sessions of the console.
+    /// Replace the key that signs task tokens and page tokens. This signs all users out of the web console.
     ///
     /// Running activities are not affected. Every node must be up.
     RotateTokenKey(token_key::Args),

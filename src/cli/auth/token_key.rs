@@ -12,8 +12,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// How long tokens that were signed with earlier keys stay valid. After that, an activity or Nexus operation that
-    /// holds such a token cannot report its result.
+    /// How long tokens that were signed with the old keys stay valid. An activity or Nexus operation that is still
+    /// using an old token after this time cannot report its result.
     #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = crate::duration::parse)]
     keep: Duration,
     #[command(flatten)]

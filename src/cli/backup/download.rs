@@ -1,4 +1,5 @@
-//! Downloads groups from a backup into a temporary store.
+//! Downloads the rows of Raft groups from a backup into a temporary store, from which `cluster recover` and
+//! `workflow restore` read them.
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
@@ -8,7 +9,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use bristlecone_backup::{GroupPlan, PointRef, Progress, Repository, RestorePlan};
 use bristlecone_node::SystemEntropy;
-use bristlecone_node::restore::Loader;
+use bristlecone_node::recovery::restore::Loader;
 use bristlecone_runtime::{Entropy, Tasks};
 use bristlecone_storage::state::StateStore;
 use bristlecone_storage::vfs::{RealVfs, Vfs};
@@ -16,7 +17,7 @@ use bristlecone_storage::vfs::{RealVfs, Vfs};
 use super::open_store;
 use crate::output;
 
-const OTHER_POINT: &str = "`bristlecone backup verify --all` finds the newest intact point; pass that as --point";
+const OTHER_POINT: &str = "`bristlecone backup verify --all` finds the newest intact point; pass its id as --point";
 
 /// A restore point, and a temporary store for its rows.
 pub(crate) struct Download {

@@ -66,13 +66,18 @@ fn cluster_json(
     newest: Option<&PointRef>,
     points: &[&PointRef],
 ) -> Value {
-    let range =
-        |it: &TimeRange| json!({ "from": format_time(it.from), "until": format_time(it.until), "points": it.points });
+    let range = |range: &TimeRange| {
+        json!({
+            "from": format_time(range.from),
+            "until": format_time(range.until),
+            "points": range.points,
+        })
+    };
     json!({
         "id": id,
-        "name": cluster.map(|it| &it.name),
-        "restored_from": cluster.map(|it| &it.source_cluster_id).filter(|source| !source.is_empty()),
-        "clone": cluster.map(|it| it.is_clone),
+        "name": cluster.map(|cluster| &cluster.name),
+        "restored_from": cluster.map(|cluster| &cluster.source_cluster_id).filter(|source| !source.is_empty()),
+        "clone": cluster.map(|cluster| cluster.is_clone),
         "bytes": total_bytes(summary),
         "log_bytes": summary.log_bytes,
         "latest": newest.map(point_json),
@@ -117,16 +122,22 @@ fn print_cluster(
         )),
         None => print_line("No restore point."),
     }
-    let point = |it: &&PointRef| {
+    let point = |point: &&PointRef| {
         [
-            it.id.clone(),
-            format_time(it.time),
-            it.kind().to_owned(),
-            it.base_id.clone(),
+            point.id.clone(),
+            format_time(point.time),
+            point.kind().to_owned(),
+            point.base_id.clone(),
         ]
     };
     print_table(["POINT", "TIME", "KIND", "BASE"], points.iter().map(point));
-    let range = |it: &TimeRange| [format_time(it.from), format_time(it.until), it.points.to_string()];
+    let range = |range: &TimeRange| {
+        [
+            format_time(range.from),
+            format_time(range.until),
+            range.points.to_string(),
+        ]
+    };
     print_table(
         ["CONTINUOUS FROM", "UNTIL", "POINTS"],
         summary.ranges().iter().map(range),

@@ -35,16 +35,16 @@ pub(super) enum Command {
     List(list::Args),
     /// Read and replay a backup, and report each object that is corrupt or missing. Needs no running cluster.
     Verify(verify::Args),
-    /// Restore a backup into an empty data directory, from which a new cluster is started. Needs no running cluster.
+    /// Restore a backup into an empty data directory, to start a new cluster from it. Needs no running cluster.
     ///
     /// The new cluster can have any size. It runs no workflows until `cluster resume`. If the command is interrupted,
     /// run it again: it continues where it stopped.
     #[command(after_help = restore::HELP)]
     Restore(restore::Args),
-    /// Delete the backups that are older than a duration. Needs no running cluster.
+    /// Permanently delete the backups that are older than --keep. Needs no running cluster.
     ///
-    /// Every time within the duration stays restorable. The oldest remaining point is verified before older ones are
-    /// deleted.
+    /// Everything that is needed to restore a time within the --keep period is kept. The oldest remaining restore point
+    /// is verified before older points are deleted.
     Prune(prune::Args),
     /// Create a file with a new key for encrypting backups.
     GenerateKey(generate_key::Args),

@@ -18,7 +18,7 @@ use crate::output::{print_json, print_line};
 pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
-    /// Keep this period restorable, such as 7d or 36h.
+    /// How far back you must still be able to restore, such as 7d or 36h. Older backups are deleted.
     #[arg(long, value_name = "DURATION", value_parser = crate::duration::parse)]
     keep: Duration,
     /// Show what would be deleted, without deleting it.

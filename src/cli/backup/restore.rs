@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_backup::{GroupPlan, PointRef, PointSelector, Repository, RestorePlan, format_time};
-use bristlecone_node::restore::{self, Occupant, Options, Share, Summary, Target};
+use bristlecone_node::recovery::restore::{self, Occupant, Options, Share, Summary, Target};
+use bristlecone_proto::Required;
 use bristlecone_proto::record::{NodeIdentity, Restore, RestoredData};
 use bristlecone_runtime::{Tasks, UnixNanos};
 use bristlecone_storage::state::{RocksOptions, RocksStore, StateStore};
@@ -48,18 +49,20 @@ pub(crate) struct Args {
     /// Restore the point with this id, from `backup list`.
     #[arg(long, value_name = "ID", conflicts_with = "at")]
     point: Option<String>,
-    /// Restore only the shards of member I of the N first members, counted from 1 [default: all shards].
+    /// For a new cluster that starts with N nodes: restore only the shards that node I will hold, counting from 1
+    /// [default: all shards].
     #[arg(long, value_name = "I/N", value_parser = parse_member)]
     member: Option<(usize, usize)>,
     /// With --member: the --replication-factor that the nodes will be started with [default: 3].
     #[arg(long, value_name = "N", requires = "member", value_parser = clap::value_parser!(u8).range(1..))]
     replication_factor: Option<u8>,
-    /// Make a copy for testing, which rejects the original's task tokens, never uses an archive, and makes no outbound
-    /// calls until `cluster resume --allow-outbound`.
+    /// Restore as a clone for testing. A clone rejects the original cluster's task tokens, never uses an archive, and
+    /// makes no outbound calls until `cluster resume --allow-outbound`.
     #[arg(long)]
     clone: bool,
-    /// Succeed without doing anything if the directory already holds this restore, or a node that the other flags do
-    /// not contradict.
+    /// Do nothing, and succeed, if the directory already holds this restore or a node's data. The command still fails
+    /// if that data does not match the other flags, such as --cluster-id. Use this in a script that runs before every
+    /// start.
     #[arg(long)]
     if_empty: bool,
     /// Output format.
@@ -144,9 +147,13 @@ impl Args {
 
     /// With `--if-empty`, describes the contents of the directory. Fails if they contradict the flags.
     async fn already_there(&self, target: Target<'_>) -> anyhow::Result<Option<String>> {
-        let Some(occupant) = target.occupant()?.filter(|_| self.if_empty) else {
+        let Some(occupant) = target.occupant()? else {
             return Ok(None);
         };
+        if !self.if_empty {
+            return Ok(None);
+        }
+
         let mismatch = match &occupant {
             Occupant::Node(node) => self.mismatch_of_node(node),
             Occupant::Restore(data) => self.mismatch_of_data(data).await?,
@@ -172,7 +179,7 @@ impl Args {
     }
 
     async fn mismatch_of_data(&self, data: &RestoredData) -> anyhow::Result<Option<&'static str>> {
-        let origin = data.restore.clone().unwrap_or_default();
+        let origin = data.restore.clone().required("RestoredData.restore")?;
         if let Some(flag) = self.mismatch_of_origin(&origin) {
             return Ok(Some(flag));
         }
@@ -205,9 +212,9 @@ impl Args {
     }
 
     async fn find_point(&self, repository: &Repository) -> anyhow::Result<PointRef> {
-        let point = match self.at.filter(|_| self.point.is_none()) {
-            Some(time) => repository.find_point(&PointSelector::Time(time)).await?,
-            None => point_or_newest(repository, self.point.as_deref()).await?,
+        let point = match self.at {
+            Some(time) if self.point.is_none() => repository.find_point(&PointSelector::Time(time)).await?,
+            Some(_) | None => point_or_newest(repository, self.point.as_deref()).await?,
         };
         if let Some(gap) = self.gap(&point).filter(|gap| *gap > POINT_INTERVAL) {
             ensure!(

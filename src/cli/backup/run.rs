@@ -28,10 +28,10 @@ pub(crate) struct Args {
     /// cluster's current destination].
     #[arg(long, value_name = "URI")]
     to: Option<BlobUri>,
-    /// Store all rows again, instead of only the changes since the last backup.
+    /// Store a full backup, instead of only the changes since the last backup.
     #[arg(long)]
     full: bool,
-    /// Return once the backup has been requested.
+    /// Request the backup and return, without waiting for it to finish.
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
@@ -92,7 +92,7 @@ async fn follow(target: &Target, run: u64, bar: &ProgressBar) -> anyhow::Result<
                 show_progress(bar, &status);
                 // A failure, such as one of pruning, does not matter while the backup advances.
                 let has_advanced = std::mem::replace(&mut stored_bytes, status.stored_bytes) != status.stored_bytes;
-                status.problem().filter(|_| !has_advanced)
+                if has_advanced { None } else { status.problem() }
             }
             Err(error) => Some(format!("{error:#}")),
         };

@@ -23,22 +23,24 @@ pub(crate) struct Args {
     /// Also store a restore point every few seconds.
     #[arg(long)]
     continuous: bool,
-    /// Keep this period restorable, such as 7d, and delete older backups [default: keep all].
+    /// How far back you must be able to restore, such as 7d. Older backups are deleted permanently [default: keep all].
     #[arg(long, value_name = "DURATION", value_parser = crate::duration::seconds)]
     keep: Option<u64>,
-    /// Store all rows again once the last full backup is this old [default: 7d, or --keep if that is shorter].
+    /// Store a new full backup once the last full backup is this old [default: 7d, or --keep if that is shorter].
     #[arg(long, value_name = "DURATION", value_parser = crate::duration::seconds)]
     full_every: Option<u64>,
     /// The interval at which the cluster verifies its backups [default: 24h].
     #[arg(long, value_name = "DURATION", value_parser = crate::duration::seconds)]
     verify_every: Option<u64>,
-    /// Accept a schedule that ends continuous backup, cuts --keep by more than half, or deletes restore points now.
+    /// Apply the schedule even if it turns off continuous backup, shortens --keep by more than half, or causes existing
+    /// restore points to be deleted immediately.
     #[arg(long)]
     force: bool,
     /// Stop all backups and unset the destination. Stored backups are not deleted.
     #[arg(long, conflicts_with_all = ["to", "every", "continuous", "keep", "full_every", "verify_every"])]
     off: bool,
-    /// Stop looking for takeover records in this former destination. Nothing else changes.
+    /// Stop checking this former destination for takeover records. A cluster that is restored from there can then no
+    /// longer stop this cluster with --take-over. No backups are deleted.
     #[arg(long, value_name = "URI")]
     forget: Option<BlobUri>,
     #[command(flatten)]

@@ -182,8 +182,8 @@ impl StatusView {
             state
                 .former_targets
                 .iter()
-                .find(|it| it.key_id == id)
-                .map(|it| it.uri.clone())
+                .find(|former| former.key_id == id)
+                .map(|former| former.uri.clone())
         };
         let old_keys = progress.retired_keys.iter().map(|key| OldKeyView {
             id: key.id.clone(),
@@ -266,7 +266,7 @@ impl StatusView {
         let periods: Vec<String> = self
             .restorable
             .iter()
-            .map(|it| format!("{} to {}", it.from, it.until))
+            .map(|period| format!("{} to {}", period.from, period.until))
             .collect();
         let spacing = if self.settings.continuous {
             ""
@@ -287,7 +287,7 @@ impl StatusView {
         for (label, pass) in [("Verifying:  ", &self.verifying), ("Pruning:    ", &self.pruning)] {
             lines.extend(
                 pass.iter()
-                    .map(|it| format!("{label} {} of {} groups read", it.intact_groups, it.groups)),
+                    .map(|read| format!("{label} {} of {} groups read", read.intact_groups, read.groups)),
             );
         }
         if let Some(run) = &self.last_run {
@@ -365,9 +365,11 @@ impl SettingsView {
                 let continuous = if self.continuous { "continuous, and " } else { "" };
                 let kept = self
                     .keep_seconds
-                    .map_or("until pruned manually".to_string(), |it| format!("for {}", period(it)));
+                    .map_or("until pruned manually".to_string(), |seconds| {
+                        format!("for {}", period(seconds))
+                    });
                 let [full, verify] =
-                    [self.full_every_seconds, self.verify_every_seconds].map(|it| period(it.unwrap_or(0)));
+                    [self.full_every_seconds, self.verify_every_seconds].map(|seconds| period(seconds.unwrap_or(0)));
                 format!(
                     "{continuous}every {}; full every {full}; verified every {verify}; kept {kept}",
                     period(every)
@@ -410,7 +412,9 @@ impl UploadView {
             .groups
             .values()
             .map(slots_done)
-            .fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
+            .fold((0, 0), |(done, all), (group_done, group_all)| {
+                (done + group_done, all + group_all)
+            });
         Self {
             base: upload.id,
             percent: 100 * done / all.max(1),

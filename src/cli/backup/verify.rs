@@ -18,7 +18,7 @@ pub(crate) struct Args {
     /// Verify this restore point [default: the newest].
     #[arg(long, value_name = "ID", conflicts_with = "all")]
     point: Option<String>,
-    /// Verify all restore points. Each object is still read only once per base.
+    /// Verify all restore points. Objects that the points of one full backup share are read only once.
     #[arg(long)]
     all: bool,
     /// Output format.
@@ -38,7 +38,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let (bar, progress) = byte_progress(Some(0))?;
     let lengthened = bar.clone();
     let verify = repository.verify(&points, Arc::new(move |bytes| lengthened.inc_length(bytes)), progress);
-    let has_failed = |verified: &Result<Verified, Error>| verified.as_ref().is_ok_and(|it| it.fault_count > 0);
+    let has_failed =
+        |verified: &Result<Verified, Error>| verified.as_ref().is_ok_and(|verified| verified.fault_count > 0);
     let verified = repository
         .with_lease(points.first().unwrap_or(&selected), verify, has_failed)
         .await;
@@ -93,6 +94,6 @@ fn print_text(points: &[PointRef], verified: &Verified) {
         .last()
         .is_some_and(|last| !verified.restorable.contains(&last.id))
     {
-        print_line("`bristlecone backup run --full` stores a new backup that needs no older object.");
+        print_line("`bristlecone backup run --full` stores a new backup that does not depend on the damaged objects.");
     }
 }

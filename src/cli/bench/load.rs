@@ -68,7 +68,11 @@ pub async fn start_all(
     };
     // In a scenario that measures calls, the rate applies to those calls. The workflows that receive the calls are
     // started without a rate limit.
-    let rate = config.rate.filter(|_| config.scenario.calls().is_none());
+    let rate = if config.scenario.calls().is_none() {
+        config.rate
+    } else {
+        None
+    };
     let drive = drive(plan.workflows(), config.concurrency, rate, one);
     tokio::select! {
         driven = drive => driven,

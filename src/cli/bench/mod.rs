@@ -102,7 +102,7 @@ pub async fn run(config: Config) -> anyhow::Result<Report> {
     ensure!(config.rate.is_none_or(|rate| rate > 0.0), "rate must be greater than 0");
     ensure!(
         config.versioning.is_none() || !config.scenario.is_spread(),
-        "this scenario has no versioned workers"
+        "this scenario has no versioned workers; remove --versioned"
     );
     let config = Arc::new(config);
     let client = Client::connect(&config.connector, &config.targets, &config.namespace).await?;

@@ -1,4 +1,4 @@
-//! The scenarios, and the behavior of their workflows.
+//! The benchmark's scenarios, and the logic of the workflows that the built-in workers run for each of them.
 //!
 //! # Contract
 //! As in any workflow, decisions depend only on the history. [`Progress`] summarizes the history, and [`Plan::decide`]

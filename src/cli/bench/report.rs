@@ -149,7 +149,11 @@ impl Report {
             transitions_per_second: (transitions > 0 && calls == 0).then(|| per_second(transitions)),
             start: Percentiles::of(&latencies.start),
             schedule_to_start: Percentiles::of(&latencies.schedule_to_start),
-            start_to_completed: Percentiles::of(&latencies.completed).filter(|_| calls == 0),
+            start_to_completed: if calls == 0 {
+                Percentiles::of(&latencies.completed)
+            } else {
+                None
+            },
             call: Percentiles::of(&latencies.call),
             count: Percentiles::of(&latencies.count),
             due_to_start: Percentiles::of(&latencies.due_to_start),

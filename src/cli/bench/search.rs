@@ -1,4 +1,5 @@
-//! Visibility queries over the existing workflows, including those from earlier runs.
+//! The calls of the benchmark's `search` scenario: visibility queries over the existing workflows, including those that
+//! earlier benchmarks left behind.
 
 use anyhow::{Context, ensure};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;

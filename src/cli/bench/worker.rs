@@ -168,28 +168,24 @@ impl Worker {
         };
         let mut decision = self.plan.decide(&execution.workflow_id, &with_updates);
         decision.commands.splice(..0, responses.commands);
-        let request =
-            RespondWorkflowTaskCompletedRequest {
-                namespace: self.client.namespace(),
-                task_token: task.task_token,
-                identity: self.identity.clone(),
-                commands: decision.commands,
-                messages: responses.messages,
-                return_new_workflow_task: true,
-                versioning_behavior: self.behavior.into(),
-                sticky_attributes: self.cache.as_ref().filter(|_| !decision.completes).map(|_| {
-                    StickyExecutionAttributes {
-                        worker_task_queue: Some(TaskQueue {
-                            name: self.sticky_queue.clone(),
-                            kind: TaskQueueKind::Sticky.into(),
-                            normal_name: self.plan.queue.clone(),
-                        }),
-                        schedule_to_start_timeout: prost_types::Duration::try_from(STICKY_TIMEOUT).ok(),
-                    }
-                }),
-                deployment_options: self.deployment.clone(),
-                ..RespondWorkflowTaskCompletedRequest::default()
-            };
+
+        let sticky_attributes = if self.cache.is_some() && !decision.completes {
+            Some(self.sticky_attributes())
+        } else {
+            None
+        };
+        let request = RespondWorkflowTaskCompletedRequest {
+            namespace: self.client.namespace(),
+            task_token: task.task_token,
+            identity: self.identity.clone(),
+            commands: decision.commands,
+            messages: responses.messages,
+            return_new_workflow_task: true,
+            versioning_behavior: self.behavior.into(),
+            sticky_attributes,
+            deployment_options: self.deployment.clone(),
+            ..RespondWorkflowTaskCompletedRequest::default()
+        };
         if let Some(cache) = &self.cache {
             let mut cache = cache.lock();
             // This task's completion event arrives with the next task.
@@ -198,11 +194,16 @@ impl Worker {
                 false => cache.insert(execution.run_id, progress),
             };
         }
+
         let completed = self.client.call(&request, |mut service, request| async move {
             service.respond_workflow_task_completed(request).await
         });
         let is_last_task = decision.completes || (decision.stays_open && progress.tasks == 0);
-        let finished = self.plan.number(&execution.workflow_id).filter(|_| is_last_task);
+        let finished = if is_last_task {
+            self.plan.number(&execution.workflow_id)
+        } else {
+            None
+        };
         let response = match completed.await {
             Ok(response) => response,
             // The task timed out, or an earlier attempt succeeded but its response was lost.
@@ -226,6 +227,17 @@ impl Worker {
             tokio::spawn(async move { worker.do_activity(activity).await });
         }
         Ok(response.workflow_task)
+    }
+
+    fn sticky_attributes(&self) -> StickyExecutionAttributes {
+        StickyExecutionAttributes {
+            worker_task_queue: Some(TaskQueue {
+                name: self.sticky_queue.clone(),
+                kind: TaskQueueKind::Sticky.into(),
+                normal_name: self.plan.queue.clone(),
+            }),
+            schedule_to_start_timeout: prost_types::Duration::try_from(STICKY_TIMEOUT).ok(),
+        }
     }
 
     /// Asks the server whether the workflow task that began at `started_event_id` has been completed.

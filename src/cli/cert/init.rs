@@ -34,7 +34,8 @@ pub(crate) struct Args {
     /// Lifetime of the server and admin certificates. The CAs last ten years.
     #[arg(long, default_value = TTL_DEFAULT, value_name = "DURATION", value_parser = crate::duration::seconds)]
     ttl: u64,
-    /// Replace existing files. Everything that was issued before stops working.
+    /// Overwrite the existing CAs, keys and secrets. Once the nodes use the new files, every client that still has an
+    /// old certificate or the old admin key is locked out.
     #[arg(long)]
     force: bool,
 }

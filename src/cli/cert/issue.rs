@@ -17,7 +17,7 @@ const NAME_BYTES_MAX: usize = 64;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ServerArgs {
-    /// Names and IP addresses that clients connect to [default: those of the certificate that is renewed].
+    /// Names and IP addresses that clients connect to [default: the same as in the existing certificate].
     #[arg(long, value_delimiter = ',', value_name = "HOST,...")]
     host: Vec<String>,
     /// Directory to write server.crt and server.key to [default: --dir].
@@ -67,7 +67,8 @@ pub(super) fn server(args: &ServerArgs) -> anyhow::Result<Outcome> {
 }
 
 pub(super) fn client(args: &ClientArgs) -> anyhow::Result<Outcome> {
-    let (Common { dir, ttl, force }, name) = (&args.common, &args.name);
+    let Common { dir, ttl, force } = &args.common;
+    let name = &args.name;
     let issued = Authority::load(dir, CLIENT_CA)?.client(name, *ttl)?;
     save(
         &issued,

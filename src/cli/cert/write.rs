@@ -1,4 +1,5 @@
-//! Writes a set of files, so that a reader never sees a partial file and a secret is never readable by other users.
+//! Writes the files of the `cert` commands. A node that reloads them never sees a partial file, and other users can
+//! never read a secret.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

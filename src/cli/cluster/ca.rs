@@ -37,7 +37,7 @@ pub(crate) struct RotateArgs {
     /// Keep the join tokens valid. Do not use this after a compromise: a removed node could join again with them.
     #[arg(long)]
     keep_tokens: bool,
-    /// How long to wait for the rotation to complete. It continues after that.
+    /// How long to wait for the rotation to complete. After a timeout, the rotation continues in the background.
     #[arg(long, default_value = "1m", value_name = "DURATION", value_parser = crate::duration::up_to_a_day)]
     timeout: Duration,
     #[command(flatten)]

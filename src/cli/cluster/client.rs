@@ -250,7 +250,7 @@ pub(super) fn print_change(output: Output, node_id: u64, done: &str, left: u32, 
         Output::Table if left == 0 => print_line(format_args!("node {node_id} {done}")),
         Output::Table => {
             print_line(format_args!(
-                "node {node_id}: timed out with {left} {items} still moving; run again to wait"
+                "node {node_id}: timed out with {left} {items} still moving; run the command again to keep waiting"
             ));
         }
     }

@@ -1,6 +1,7 @@
 //! `bristlecone cluster configure`: shows or changes the replication factor and the placement settings.
 
 use bristlecone_engine::metadata::placement::settings;
+use bristlecone_proto::Required;
 use bristlecone_proto::admin::ConfigureClusterRequest;
 use bristlecone_proto::node::ConfigurePlacement;
 use bristlecone_proto::record::Placement;
@@ -17,12 +18,12 @@ pub(crate) struct Args {
     /// Number of replicas per shard: 1, 3 or 5. Replicas are then added or dropped while the cluster serves.
     #[arg(long, value_name = "N")]
     replication_factor: Option<u32>,
-    /// Run leaders and brokers on the nodes with this `region` label, if possible. An empty name removes the
+    /// Prefer the nodes with this `region` label for shard leaders and task queue brokers. An empty name removes the
     /// preference.
     #[arg(long, value_name = "REGION")]
     preferred_region: Option<String>,
-    /// How long a node may be unreachable before its replicas are rebuilt on other nodes, such as 30m: 5 seconds to a
-    /// year.
+    /// How long a node may be unreachable before its replicas are rebuilt on other nodes, such as 30m. Must be between
+    /// 5 seconds and a year.
     #[arg(long, value_parser = crate::duration::seconds, value_name = "DURATION")]
     rebuild_after: Option<u64>,
     /// Allow a replication factor of 1, which removes all redundancy.
@@ -57,7 +58,7 @@ pub(super) async fn apply(target: &Target, change: ConfigurePlacement) -> anyhow
     print_settings(
         target.output,
         response.replication_factor,
-        &response.placement.unwrap_or_default(),
+        &response.placement.required("ConfigureClusterResponse.placement")?,
     );
     Ok(Outcome::Done)
 }

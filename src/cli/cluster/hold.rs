@@ -10,8 +10,8 @@ use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Also reject operators' changes and the results of activities, so that the next backup contains every
-    /// acknowledged write. Use this to move a cluster.
+    /// Also reject operators' changes and activity results, so that the next backup contains every acknowledged write.
+    /// Use this before you move the cluster to another site.
     #[arg(long)]
     read_only: bool,
     #[command(flatten)]
@@ -28,7 +28,7 @@ pub(super) async fn run(Args { read_only, target }: Args) -> anyhow::Result<Outc
         Output::Json => print_json(&json!({ "since": since, "read_only": hold.is_read_only })),
         Output::Table if hold.is_read_only => {
             print_line("the cluster is held read-only; take its last backup with `bristlecone backup run`");
-            print_line("If it has a standby, run `bristlecone standby promote --switchover` there instead.");
+            print_line("If it has a standby, run `bristlecone standby promote --switchover` on the standby instead.");
         }
         Output::Table => print_line("the cluster is held, and runs no workflows until `bristlecone cluster resume`"),
     }

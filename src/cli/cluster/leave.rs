@@ -15,7 +15,7 @@ pub(crate) struct Args {
     /// How long to wait for the replicas to move. They keep moving after a timeout; run the command again to wait.
     #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = crate::duration::timeout)]
     timeout: Duration,
-    /// Leave even if fewer running nodes than the replication factor remain.
+    /// Remove the node even if the cluster is left with fewer running nodes than the replication factor.
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -46,9 +46,9 @@ pub(super) enum Command {
     /// Check the cluster's health and list any problems.
     #[command(after_help = help::CLUSTER_HEALTH)]
     Health(health::Args),
-    /// Compare the rows of all replicas now.
+    /// Check now that all replicas have the same data.
     ///
-    /// A node whose rows differ from those of the majority restarts and repairs itself.
+    /// A node whose data differs from the majority restarts and repairs itself.
     #[command(after_help = help::CLUSTER_VERIFY)]
     Verify(verify::Args),
     /// Add a waiting node to a cluster.
@@ -68,7 +68,8 @@ pub(super) enum Command {
     Leave(leave::Args),
     /// Remove a dead node permanently.
     ///
-    /// Its replicas are recreated on other nodes. Node ids are never reused, so a replacement joins with a new id.
+    /// The node's replicas are recreated on other nodes. It can never rejoin: a replacement must start with an empty
+    /// data directory, and gets a new id. To remove a node that is still running, use `cluster leave`.
     #[command(after_help = help::CLUSTER_REMOVE)]
     Remove(remove::Args),
     /// Wait until shards, replicas and leaders are balanced, and show the progress.
@@ -79,20 +80,22 @@ pub(super) enum Command {
     /// Show or change the replication factor and the placement settings.
     #[command(after_help = help::CLUSTER_CONFIGURE)]
     Configure(configure::Args),
-    /// Suspend all workflows until `cluster resume`, to limit the damage of a mistake or to move the cluster.
+    /// Suspend all workflows in all namespaces until `cluster resume`.
     ///
-    /// No task is dispatched and no timer fires, and applications' writes get UNAVAILABLE. Reads and backups continue.
-    /// See docs/operate/disaster-recovery.md.
+    /// Use this to limit the damage of a mistake, or to move the cluster. No tasks are dispatched, no timers fire, and
+    /// applications' writes fail with UNAVAILABLE. Reads and backups continue. See docs/operate/disaster-recovery.md.
     Hold(hold::Args),
-    /// Let a cluster that was held, or restored from a backup, run workflows.
+    /// Start running workflows again after `cluster hold`, a restore, or a standby's promotion.
     ///
-    /// After a restore or a promotion, pass --take-over or --no-take-over. The command fails if the old cluster still
-    /// accepts writes or stores restore points. That check can take 20 seconds.
+    /// After a restore or a promotion, you must pass --take-over or --no-take-over. To keep workflows from running
+    /// twice, the command fails if the old cluster still accepts writes or still stores backups. That check can take 20
+    /// seconds.
     Resume(resume::Args),
     /// Rebuild a cluster that has permanently lost its quorum, from the surviving disks. Needs no running cluster.
     ///
     /// Reads the data directories of stopped nodes without changing them, and reports what may be lost. With --confirm,
-    /// it writes a backup, from which `backup restore` makes a new cluster. See docs/operate/disaster-recovery.md.
+    /// it also writes the recovered data as a backup. Use `backup restore` to create a new cluster from that backup.
+    /// See docs/operate/disaster-recovery.md.
     #[command(after_help = help::CLUSTER_RECOVER)]
     Recover(recover::Args),
     /// Show or finalize a rolling upgrade.

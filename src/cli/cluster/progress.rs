@@ -1,4 +1,4 @@
-//! Paces a command that waits for a change of the cluster, and shows its progress.
+//! The polling interval, timeout and progress output of commands that wait for the cluster to finish a change.
 
 use std::time::Duration;
 

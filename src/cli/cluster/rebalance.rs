@@ -20,7 +20,8 @@ pub(crate) struct Args {
     /// List the remaining steps, and do not wait for them.
     #[arg(long, group = "action")]
     dry_run: bool,
-    /// Stop starting automatic splits and moves, except to replace a node that leaves or is down.
+    /// Pause automatic splits and moves. Those in progress finish, and replicas still move off nodes that are leaving
+    /// or down.
     #[arg(long, group = "action")]
     freeze: bool,
     /// Resume automatic splits and moves.

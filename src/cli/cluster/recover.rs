@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bristlecone_backup::{GroupPlan, PointRef, Repository};
 use bristlecone_node::SystemEntropy;
-use bristlecone_node::recovery::{Backup, Disk, Recovery, common_cluster};
+use bristlecone_node::recovery::survivors::{Backup, Disk, Recovery, common_cluster};
 use bristlecone_objects::{BlobUri, Keys};
 use bristlecone_runtime::{Clock, SystemClock, Tasks};
 use indicatif::ProgressBar;
@@ -26,13 +26,14 @@ pub(crate) struct Args {
     /// The data directory of a stopped node. Repeat the flag for every disk that has survived.
     #[arg(long, value_name = "DIR", required = true)]
     data_dir: Vec<PathBuf>,
-    /// The cluster's backups. They supply the shards that no disk has, or that are older on the disks.
+    /// URI of the cluster's backups. A shard is taken from the backups if no surviving disk has it, or if the backups
+    /// have a newer copy.
     #[arg(long, value_name = "URI")]
     from: Option<BlobUri>,
     /// Use this restore point of --from [default: the newest].
     #[arg(long, value_name = "ID", requires = "from")]
     point: Option<String>,
-    /// Where to keep the shards of --from while the command runs [default: the system's temporary directory].
+    /// Where to download shards from the backups while the command runs [default: the system's temporary directory].
     #[arg(long, value_name = "DIR", requires = "from")]
     temp_dir: Option<PathBuf>,
     /// Where to write the recovered data: a local directory, or an s3://, gs:// or az:// URI.
@@ -41,7 +42,8 @@ pub(crate) struct Args {
     /// Write the recovered data. Without this flag, the command only reports what it would do.
     #[arg(long, requires = "to")]
     confirm: bool,
-    /// Recover even if some slots are on none of the disks. All workflows in those slots are lost.
+    /// Recover even if parts of the data (slots) are neither on the disks nor in the backups. All workflows in those
+    /// slots are lost permanently.
     #[arg(long)]
     accept_lost_slots: bool,
     /// The file with the keys that the backups in --from are encrypted with. The first key also encrypts the recovered
@@ -77,6 +79,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             Arc::new(SystemEntropy),
         ))
     };
+
     let mut download = None;
     if let Some(from) = &args.from {
         let temp_dir = args.temp_dir.clone().unwrap_or_else(std::env::temp_dir);
@@ -85,7 +88,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             let point = point_or_newest(&repository, args.point.as_deref()).await?;
             ensure!(
                 !point.is_inconsistent,
-                "point {} is itself recovered; pass the regular backups as --from",
+                "point {} is itself recovered data, from an earlier run of this command; pass the regular backups as \
+                 --from",
                 point.id
             );
             Download::open(repository.clone(), &point, &temp_dir).await
@@ -96,6 +100,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
                 .with_context(|| format!("cannot use the backups in {from}"))?,
         ));
     }
+
     let spinner = ProgressBar::new_spinner().with_message("Reading the metadata");
     spinner.enable_steady_tick(Duration::from_millis(200));
     let shared = download.as_ref().map(Arc::clone);
@@ -109,8 +114,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     if args.output == Output::Table {
         print_line(text::report(report));
     }
-    let written = match args.to.as_ref().filter(|_| args.confirm) {
-        Some(to) => {
+
+    let written = match &args.to {
+        Some(to) if args.confirm => {
             let lost = report.lost_slots();
             ensure!(
                 lost == 0 || args.accept_lost_slots,
@@ -123,7 +129,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
                     .with_context(|| format!("cannot write to {to}"))?,
             )
         }
-        None => None,
+        Some(_) | None => None,
     };
     match (args.output, written) {
         (Output::Json, written) => print_json(&json!({ "report": report, "point": written.map(|point| point.id) })),
@@ -147,7 +153,7 @@ impl Args {
                 .with_context(|| format!("cannot access {}", dir.display()))?;
             ensure!(
                 !existing.starts_with(resolved),
-                "{flag} is inside {}; choose another directory",
+                "{flag} is inside {}, a surviving data directory that must not change; choose another directory",
                 dir.display()
             );
         }

@@ -14,11 +14,12 @@ const FORCE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Args {
     /// Node id or name.
     node: String,
-    /// Remove the node even if it is running, was seen in the last 5 minutes, or leaves fewer running nodes than the
-    /// replication factor. A running node is shut down gracefully first.
+    /// Remove the node even if it is running or was seen in the last 5 minutes, or if the cluster is left with fewer
+    /// running nodes than the replication factor. A running node is shut down gracefully first.
     #[arg(long)]
     force: bool,
-    /// Remove the node even if that leaves shards without a quorum. Their workflows may be lost permanently.
+    /// Remove the node even if some shards lose their quorum as a result. The workflows in those shards may be lost
+    /// permanently.
     #[arg(long)]
     accept_data_loss: bool,
     #[command(flatten)]

@@ -1,4 +1,5 @@
-//! `bristlecone cluster resume`: ends the hold of a cluster.
+//! `bristlecone cluster resume`: lets a held, restored or promoted cluster run workflows. After a restore or a
+//! promotion, it first checks that the *source*, the cluster whose backup was used, is no longer running.
 
 use std::time::Duration;
 
@@ -23,21 +24,25 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Replace the cluster with this id, from which this one was restored or promoted. That one stops all of its
-    /// workflows for good, as soon as it can read its backup store. With --force, also a successor of either cluster.
+    /// Permanently stop the old cluster with this id, and run its workflows here. The old cluster is the one whose
+    /// backup was restored or promoted. It stops as soon as it can read its backup store.
+    ///
+    /// With --force, ID may also be a cluster that has since taken over from the old cluster or from this cluster. The
+    /// work done in that cluster is discarded.
     #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     take_over: Option<String>,
-    /// Resume a restored cluster without stopping its source.
+    /// Resume a restored cluster without telling the old cluster to stop.
     #[arg(long, conflicts_with = "take_over")]
     no_take_over: bool,
-    /// Resume even if another cluster may run the same workflows.
+    /// Resume even if another cluster may still be running the same workflows. Their activities could then run twice.
     #[arg(long)]
     force: bool,
-    /// Resume from an old restore point or a long hold, although that deletes the runs that are past their retention.
+    /// Resume even though closed runs have passed their retention since the restore point or during the hold. Those
+    /// runs are then deleted permanently.
     #[arg(long)]
     delete_expired: bool,
-    /// Let a clone deliver callbacks, call external Nexus endpoints, and store backups beside the original's. This also
-    /// works on a clone that has been resumed, and cannot be undone.
+    /// Let a clone deliver callbacks, call external Nexus endpoints, and store backups in the same place as the
+    /// original cluster. This also works on a clone that is already running. It cannot be undone.
     #[arg(long)]
     allow_outbound: bool,
     #[command(flatten)]
@@ -60,9 +65,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         .cluster
         .and_then(|cluster| cluster.restore);
     let restored = restore.filter(|restore| restore.resumed.is_none() && !restore.is_clone);
-    if let Some(restore) = restored.as_ref().filter(|_| !force) {
+    if !force && let Some(restore) = &restored {
         check_source_nodes(&target, restore).await?;
     }
+
     let request = ResumeClusterRequest {
         force,
         allow_outbound,
@@ -75,6 +81,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     for note in &response.notes {
         output::warn(note);
     }
+
     let backups = Some(&response.backup_destination).filter(|uri| !uri.is_empty());
     if target.output == Output::Json {
         print_json(&json!({
@@ -92,7 +99,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     });
     if response.is_takeover_recorded {
         print_line(format_args!(
-            "The takeover is recorded: cluster {replaced} runs nothing once it reads its backups."
+            "The takeover is recorded: cluster {replaced} stops running workflows as soon as it reads its backup \
+             store."
         ));
     }
     match response.restore.filter(|restore| restore.is_clone) {
@@ -125,22 +133,27 @@ async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Resul
             && matches!(timeout(SOURCE_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
         {
             output::warn(format_args!(
-                "cluster {source} may be running: {address} is open, but not identified: {error}"
+                "cluster {source} may be running: {address} accepts connections, but the server there could not be \
+                 identified: {error}"
             ));
         }
         let status = status.ok()?;
-        let cluster = status.cluster.filter(|_| status.replaced_by.is_none())?;
+        if status.replaced_by.is_some() {
+            return None;
+        }
+        let cluster = status.cluster?;
         // The new cluster may have the same addresses.
         (cluster.cluster_id == *source).then(|| (address.clone(), cluster))
     };
+
     let (read_only, running): (Vec<_>, Vec<_>) = (join_all(restore.source_addresses.iter().map(ask)).await)
         .into_iter()
         .flatten()
         .partition(|(_, cluster)| HoldKind::of(cluster) == Some(HoldKind::ReadOnly));
     ensure!(
         running.is_empty(),
-        "cluster {source}, from which this one was restored, is still running at {}. Both would run the same \
-         workflows. Stop it permanently and repeat the command, or pass --force",
+        "cluster {source}, from which this cluster was restored, is still running at {}. Both would run the same \
+         workflows. Stop the old cluster permanently and repeat the command, or pass --force",
         running
             .into_iter()
             .map(|(address, _)| address)
@@ -151,9 +164,9 @@ async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Resul
         read_only
             .iter()
             .all(|(_, cluster)| cluster.hold.and_then(|hold| hold.since) == restore.read_only_since),
-        "cluster {source} accepted writes after point {}, from which this one was restored. Run `bristlecone backup \
-         run` there, and start over from that point with a restore or a new standby. Or pass --force to lose those \
-         writes",
+        "cluster {source} accepted writes after point {}, from which this cluster was restored. Run `bristlecone \
+         backup run` on the old cluster, and start over from the new backup with a restore or a new standby. Or pass \
+         --force to lose those writes",
         restore.point_id
     );
     Ok(())

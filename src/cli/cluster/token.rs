@@ -2,6 +2,7 @@
 
 use anyhow::ensure;
 use bristlecone_base::tls::format_time;
+use bristlecone_proto::Required;
 use bristlecone_proto::admin::{CreateJoinTokenRequest, JoinTokenInfo, ListJoinTokensRequest, RevokeJoinTokenRequest};
 use bristlecone_transport::tls::token;
 use clap::Subcommand;
@@ -15,9 +16,9 @@ use crate::output::{print_json, print_line};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Print a random initial token, without contacting a cluster.
+    /// Print a random join token for a new cluster. Needs no running cluster.
     ///
-    /// Nodes that are started with it accept it until it is revoked.
+    /// Pass the token to each node with --join-token-file. Those nodes accept it until it is revoked.
     Generate,
     /// Create a token that a running cluster accepts until it expires.
     Create {
@@ -56,7 +57,7 @@ async fn create(ttl_seconds: u64, target: &Target) -> anyhow::Result<()> {
         .await
         .map_err(rpc_error)?;
     let response = response.into_inner();
-    let info = response.info.unwrap_or_default();
+    let info = response.info.required("CreateJoinTokenResponse.info")?;
     match target.output {
         Output::Json => print_json(&json!({ "token": response.token, "id": info.id, "expires": expiry(&info) })),
         // Print only the token, so that the output can be redirected to a file.

@@ -18,7 +18,7 @@ pub(crate) enum Command {
     /// Show the cluster's feature level, the levels that each member supports, and what prevents finalizing.
     #[command(after_help = help::CLUSTER_UPGRADE_STATUS)]
     Status(Target),
-    /// Enable the new version's features, after which no node can be rolled back.
+    /// Enable the new version's features. After this, no node can be rolled back to the old version.
     ///
     /// Every member must be running the new version. The command is safe to repeat.
     Finalize(Target),

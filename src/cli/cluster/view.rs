@@ -1,4 +1,5 @@
-//! Formats the view of the cluster as tables.
+//! Formats the tables of `bristlecone cluster status`. Other commands reuse its formatting of sizes, durations and
+//! lists.
 
 use std::fmt::Display;
 

@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! - The file is new, and only its owner can read it. It is removed unless it is completed.
-//! - Messages are written only through `scrub`, except for the details, which their node has scrubbed. No error message
-//!   and no environment variable is written.
+//! - Every protobuf message passes through `scrub`, except for a node's details, which the node itself has scrubbed.
+//!   Error messages and environment variables are never written.
 //! - A part that cannot be collected, or that exceeds the size limit, is listed in the manifest. The rest is written.
 
 use std::fs::{File, OpenOptions};
@@ -130,13 +130,8 @@ impl Bundle {
         for (node, measurements) in &diagnosis.nodes {
             self.add_measurements(&node.to_string(), measurements)?;
         }
-        for (nodes, reason) in [
-            (&diagnosis.silent, "no response"),
-            (&diagnosis.unsupported, "the version is too old"),
-        ] {
-            for node in nodes {
-                self.note_missing(&format!("nodes/{node}"), reason);
-            }
+        for node in &diagnosis.silent {
+            self.note_missing(&format!("nodes/{node}"), "no response");
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The checks of a cluster as a whole: its problems, versions, settings and backups.
+//! `doctor`'s checks of the cluster as a whole: its problems, versions, settings and backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,9 +46,6 @@ fn of_member(evidence: &Evidence, diagnosis: &DiagnoseResponse, node_id: u64) ->
                 .into_iter()
                 .chain(node_checks::all(measured, is_development_server(&evidence.status)))
                 .collect()
-        }
-        None if diagnosis.unsupported.contains(&node_id) => {
-            vec![Check::skipped("measurements", "the node's version has no diagnostics")]
         }
         None => {
             let reason = diagnosis.silence_reasons.get(&node_id).map_or("", String::as_str);
@@ -130,7 +127,7 @@ fn versions(evidence: &Evidence) -> Check {
         )
         .warn_if(
             !groups.contains_key(VERSION),
-            "Use the CLI of the cluster's version. This one may miss problems.",
+            "Use a CLI of the same version as the cluster. A different version may miss problems.",
         )
 }
 
@@ -174,9 +171,6 @@ fn backups(evidence: &Evidence) -> Check {
     if is_development_server(&evidence.status) {
         return Check::skipped("backups", "a development server");
     }
-    if evidence.status.time.is_none() {
-        return Check::skipped("backups", "the queried node is too old; ask a newer one");
-    }
     let is_scheduled = evidence
         .status
         .backup
@@ -189,7 +183,7 @@ fn backups(evidence: &Evidence) -> Check {
     )
     .warn_if(
         !is_scheduled,
-        "Replication does not undo a mistake. Run `bristlecone backup schedule`.",
+        "Replication does not protect against accidental deletion. Run `bristlecone backup schedule`.",
     )
 }
 

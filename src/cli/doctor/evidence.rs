@@ -1,4 +1,5 @@
-//! Fetches the status and the measurements of a cluster, and explains a failure to do so.
+//! Fetches the *evidence* that `doctor` checks: the cluster's status and each node's measurements. A failure to fetch
+//! it is reported as a failed check.
 
 use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse, DiagnoseRequest, DiagnoseResponse};
 use bristlecone_proto::record::Member;
@@ -62,7 +63,7 @@ fn no_status(status: Status) -> Check {
     let check = match status.code() {
         Code::PermissionDenied | Code::Unauthenticated => failed(
             "connection",
-            "the credentials are missing, invalid, or lack a cluster role",
+            "the credentials are missing or invalid, or have no cluster role",
             "Pass --api-key, --api-key-file or --tls-cert-path with the cluster's admin role.",
         ),
         Code::Unimplemented => failed("connection", "the server is not a Bristlecone node", "Check --address."),
@@ -77,7 +78,6 @@ fn no_status(status: Status) -> Check {
 
 fn no_diagnosis(status: Status) -> Check {
     let check = match status.code() {
-        Code::Unimplemented => return Check::skipped("measurements", "the queried node is too old; ask a newer one"),
         Code::PermissionDenied | Code::Unauthenticated => failed(
             "measurements",
             "permission denied",

@@ -1,8 +1,8 @@
 //! `bristlecone doctor`: checks a cluster, or this machine before a node starts, and writes support bundles.
 //!
 //! # Contract
-//! Collecting the evidence and checking it are separate steps. The checks are pure functions of the gathered evidence,
-//! so a bundle's report is made from evidence that has been scrubbed first.
+//! Collecting the evidence and checking it are separate steps, and the checks are pure functions of the evidence. A
+//! support bundle can therefore get a report without secrets by running the same checks on scrubbed evidence.
 
 mod bundle;
 mod cluster_checks;
@@ -30,8 +30,8 @@ use super::{Outcome, serve};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Check this machine for a node with this data directory, instead of a cluster. The directory is neither changed
-    /// nor locked.
+    /// Instead of checking a cluster, check whether a node with this data directory can run on this machine. The
+    /// directory is neither changed nor locked.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Also write a support bundle, without payloads or secrets, to this new .tar.gz file.

@@ -1,4 +1,4 @@
-//! The checks that compare a node with its peers: its clock and its connections.
+//! `doctor`'s checks that compare a node with its peers: its clock and its connections.
 
 use bristlecone_base::node_health::clocks::CLOCK_SKEW_NANOS_MAX;
 use bristlecone_proto::admin::DiagnoseResponse;
@@ -48,12 +48,12 @@ pub(super) fn clock(diagnosis: &DiagnoseResponse, node_id: u64) -> Check {
         .warn_if(offset > OFFSET_WARNING_US, REMEDY)
         .fail_if(
             offset > OFFSET_FAILURE_US,
-            &format!("A node with this offset does not lead. {REMEDY}"),
+            &format!("A node with this offset does not lead any Raft group. {REMEDY}"),
         )
 }
 
 /// Returns how far the node's clock is ahead of the peer's, in microseconds. Network delay makes each side see the
-/// other as behind, so it cancels out if both sides have a reading.
+/// other as behind, so it cancels out if both sides have received a heartbeat.
 fn lead_over(diagnosis: &DiagnoseResponse, node_id: u64, peer: &Peer) -> Option<i64> {
     let own_view = peer.clock_ahead_us?.saturating_neg();
     let mut peers_of_peer = diagnosis
@@ -95,7 +95,8 @@ pub(super) fn peers(evidence: &Evidence, measured: &Measurements) -> Check {
         missing
             .iter()
             .any(|node_id| evidence.status.nodes.contains_key(node_id)),
-        "That node is running, so check the firewall, its --internal-advertise address, and the node certificates.",
+        "The unreachable node is running, so check the firewall, its --internal-advertise address, and the node \
+         certificates.",
     )
     .warn_if(
         !missing.is_empty(),

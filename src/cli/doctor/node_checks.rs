@@ -1,4 +1,4 @@
-//! The checks of one node or machine: its disk, limits, certificates and protections.
+//! `doctor`'s checks of one node or machine: its disk, resource limits, certificates and security settings.
 
 use bristlecone_base::listen::{OPEN_FILES_ADVISED, OPEN_FILES_MIN};
 use bristlecone_base::node_health::free_min;
@@ -258,7 +258,7 @@ pub(super) fn protection(turned_on: Protection, is_development: bool) -> Check {
     };
     Check::new("security", measured, "TLS, authorization and node TLS").warn_if(
         !missing.is_empty(),
-        "`bristlecone cert init` creates the files for all three; see docs/operate/tls.md.",
+        "`bristlecone cert init` creates the files for TLS, authorization and node TLS; see docs/operate/tls.md.",
     )
 }
 

@@ -1,4 +1,5 @@
-//! The checks of this machine, for a node that has not started or does not start.
+//! `bristlecone doctor --data-dir`: checks this machine for a node that has not been started yet, or that fails to
+//! start.
 //!
 //! # Contract
 //! Nothing here changes or locks the data directory, or binds the node's ports, so a node can run or start meanwhile.
@@ -11,9 +12,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow};
-use bristlecone_base::config::Severity;
 use bristlecone_base::platform;
 use bristlecone_base::tls::reload::Files;
+use bristlecone_config::Severity;
 use bristlecone_diagnostics::doctor::{self, Inspector, Profile};
 use bristlecone_node::server::settings::Settings;
 use bristlecone_node::{DataDir, NodeConfig, PeerTlsOptions};
@@ -65,12 +66,9 @@ pub(super) async fn examine(dir: &Path, flags: &[OsString]) -> anyhow::Result<Ex
     checks.push(Check::skipped("clock", "no other clock to compare with"));
     let measurements = measure(dir, node.as_ref()).await;
     checks.extend(node_checks::all(&measurements, false));
-    checks.extend(
-        ["memory", "security"]
-            .into_iter()
-            .filter(|_| node.is_none())
-            .map(needs_configuration),
-    );
+    if node.is_none() {
+        checks.extend(["memory", "security"].map(needs_configuration));
+    }
     Ok(Examined { checks, measurements })
 }
 
@@ -127,7 +125,8 @@ fn configuration(problems: Vec<(Severity, String)>) -> Vec<Check> {
 fn data_directory(dir: &Path, supported: FeatureLevels, holder: Option<u32>) -> Check {
     let check = |measured: String| Check::new("data-directory", measured, "writable, and new or a node's");
     if let Err(error) = require_writable(dir) {
-        let remedy = "Run this command as the node's user, and give that user the directory and all that is in it.";
+        let remedy =
+            "Run this command as the node's user, and make that user the owner of the directory and its contents.";
         return check("not a writable directory".to_string())
             .raise(Status::Failed, remedy)
             .with_error(error);
@@ -146,7 +145,7 @@ fn data_directory(dir: &Path, supported: FeatureLevels, holder: Option<u32>) -> 
     measured.extend(holder.map(|pid| format!("; in use by process {pid}")));
     check(measured).warn_if(
         holder.is_some(),
-        "A second node cannot start here. Use --address to check the running one.",
+        "A second node cannot start here. Use --address to check the running node.",
     )
 }
 
@@ -172,7 +171,7 @@ fn ports(node: &NodeConfig, is_running: bool) -> Check {
     if is_running {
         return Check::skipped("ports", "the node is running");
     }
-    let http = node.http_listen.filter(|_| !node.is_http_optional);
+    let http = if node.is_http_optional { None } else { node.http_listen };
     let console = node.console.as_ref().map(|console| console.listen);
     let addresses = [
         Some(node.listen),

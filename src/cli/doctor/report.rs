@@ -1,4 +1,4 @@
-//! The results of the checks, and their text form.
+//! The results of `doctor`'s checks, and how they are printed.
 //!
 //! # Contract
 //! The JSON form is that of [`Report`]. Its fields and the names of checks may be added, but never renamed or removed.

@@ -133,8 +133,6 @@ fn a_partition_fails_but_a_dead_peer_only_warns() {
         (statuses(&evidence, "peers"), statuses(&evidence, "measurements")),
         (vec![Warning; 2], vec![Failed])
     );
-    diagnosis(&mut evidence).unsupported.push(3);
-    assert_eq!(statuses(&evidence, "measurements"), [Skipped]);
 }
 
 #[test]

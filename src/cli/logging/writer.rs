@@ -47,7 +47,7 @@ impl Lines {
 
     fn admit(&self, statement: &Metadata<'_>) -> bool {
         // Debug and configuration lines are triggered only by the operator, who needs all of them.
-        if *statement.level() >= Level::DEBUG || statement.target().starts_with("bristlecone_base::config") {
+        if *statement.level() >= Level::DEBUG || statement.target().starts_with("bristlecone_config") {
             return true;
         }
         // The audit log has its own limits.
@@ -146,7 +146,15 @@ mod tests {
             .map(|span| span.metadata().expect("enabled"))
         });
         let lines = Lines::new(LogFormat::Pretty);
-        let admitted = statements.map(|statement| (0..150).filter(|_| lines.admit(statement)).count());
+        let admitted = statements.map(|statement| {
+            let mut count = 0;
+            for _ in 0..150 {
+                if lines.admit(statement) {
+                    count += 1;
+                }
+            }
+            count
+        });
         assert_eq!(admitted, [100, 100, 150]);
     }
 }

@@ -13,8 +13,9 @@ use crate::task_queue::Scope;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// After an abort, an export or a restore: delete the namespace here, so that the migration proxy stops forwarding
-    /// its calls. The namespace in Temporal is not changed.
+    /// Delete the namespace in this cluster, and stop forwarding its calls to Temporal. Use this after an aborted
+    /// migration, a completed export, or a cluster restore that suspended either. Point all clients and workers at
+    /// Temporal first. The namespace in Temporal is not changed.
     #[arg(long)]
     stop_forwarding: bool,
     #[command(flatten)]
@@ -43,8 +44,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             ));
         }
         (false, output) => {
-            let is_busy = |it: &Migration| matches!(it.phase(), Phase::Discarding | Phase::ExportUndoing);
-            let status = status::wait(target, status, |it| !is_busy(it) && !it.has_paused_schedules).await?;
+            let is_busy = |migration: &Migration| matches!(migration.phase(), Phase::Discarding | Phase::ExportUndoing);
+            let status = status::wait(target, status, |migration| {
+                !is_busy(migration) && !migration.has_paused_schedules
+            })
+            .await?;
             status::print(output, &[status]);
         }
     }

@@ -22,14 +22,16 @@ pub(crate) struct Args {
     /// How long to watch Temporal after the cutover for clients that still write to it [default: 10m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     watch_for: Option<Duration>,
-    /// Do not wait up to 70s to see whether the workers that have polled Temporal directly are gone. One that still
-    /// runs repeats tasks after the cutover.
+    /// Cut over even if workers have recently polled Temporal directly, without waiting up to 70s to see whether they
+    /// have stopped. If such a worker is still running, tasks run twice after the cutover.
     #[arg(long)]
     ignore_direct_workers: bool,
-    /// Do not deprecate the namespace in Temporal, which is permanent, and do not stop its activity task queues.
+    /// Do not lock the namespace in Temporal. By default, the cutover deprecates the namespace there, which cannot be
+    /// undone, and stops its activity task queues.
     #[arg(long)]
     no_lock: bool,
-    /// Temporal is lost: serve the copy as it is. Everything that has not been copied is lost, and work may run again.
+    /// Cut over without contacting Temporal, and serve the copy as it is. Use this only if Temporal is permanently
+    /// lost. Changes that have not been copied are lost, and activities may run again.
     #[arg(long, conflicts_with_all = ["max_pause", "quiet_for", "watch_for", "ignore_direct_workers", "no_lock"])]
     without_temporal: bool,
     #[command(flatten)]
@@ -55,22 +57,30 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         let known = status::fetch(target, name)
             .await?
             .pop()
-            .and_then(|it| it.migration?.progress)
+            .and_then(|status| status.migration?.progress)
             .unwrap_or_default();
         let question = format!(
             "This serves the copy of namespace {name}, which has {runs}. Temporal last had {} runs, and at least {} \
-             had changes that were not copied. Those and all later changes are lost, and their activities run again.",
+             had changes that were not copied. Those changes and all later changes will be lost, and the activities \
+             that they recorded will run again.",
             known.runs_total, known.backlog
         );
         args.confirmation.ask(question).await?;
     }
     let status = call_with_retries(target, async |admin| admin.cut_over_migration(request.clone()).await).await?;
-    let of = |migration: &Migration| migration.cutover.clone().unwrap_or_default();
-    let number = status.migration.as_ref().map_or(0, |it| of(it).number);
+    let cutover_of = |migration: &Migration| migration.cutover.clone().unwrap_or_default();
+    let number = status
+        .migration
+        .as_ref()
+        .map_or(0, |migration| cutover_of(migration).number);
     // An aborted cutover has ended only once Temporal's schedules run again.
-    let has_ended = |it: &Migration| of(it).number >= number && of(it).finished.is_some() && !it.has_paused_schedules;
+    let has_ended = |migration: &Migration| {
+        cutover_of(migration).number >= number
+            && cutover_of(migration).finished.is_some()
+            && !migration.has_paused_schedules
+    };
     let status = status::wait(target, status, has_ended).await?;
-    let failure = status.migration.as_ref().map(of).unwrap_or_default().failure;
+    let failure = status.migration.as_ref().map(cutover_of).unwrap_or_default().failure;
     status::print(target.output, &[status]);
     Ok(if failure.is_empty() {
         Outcome::Done

@@ -1,10 +1,10 @@
-//! The flags that say how to reach Temporal.
+//! The `--temporal-*` flags, with which the `migrate` commands connect to Temporal.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use bristlecone_base::config::read_file;
+use bristlecone_base::config_file::read_file;
 use bristlecone_proto::record::TemporalEndpoint;
 use clap::builder::BoolishValueParser;
 
@@ -41,7 +41,7 @@ pub(super) struct TemporalFlags {
     /// PEM file with the client certificate for Temporal.
     #[arg(long, value_name = "FILE", requires = "temporal_tls_key_path", help_heading = HEADING)]
     temporal_tls_cert_path: Option<PathBuf>,
-    /// PEM file with that certificate's key.
+    /// PEM file with the client certificate's key.
     #[arg(long, value_name = "FILE", requires = "temporal_tls_cert_path", help_heading = HEADING)]
     temporal_tls_key_path: Option<PathBuf>,
     /// Name that Temporal's certificate must have [default: the host of the address].

@@ -15,26 +15,27 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// The namespace's name in Temporal. The migration proxy forwards calls only if both names are equal [default:
-    /// --namespace].
+    /// The namespace's name in Temporal. After the export, this cluster forwards calls to Temporal only if the name is
+    /// the same on both sides [default: --namespace].
     #[arg(long, value_name = "NAME")]
     temporal_namespace: Option<String>,
     /// Maximum calls per second to Temporal while closed runs are copied [default: 200].
     #[arg(long, value_name = "RATE", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// How long running activities may take to finish. No new ones start meanwhile [default: 1m].
+    /// How long to wait for running activities to finish. No new activities start during this time [default: 1m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     drain_timeout: Option<Duration>,
-    /// Continue after --drain-timeout. Activities that are still running are restarted in Temporal.
+    /// Continue even if activities are still running after --drain-timeout. They run again in Temporal.
     #[arg(long)]
     restart_activities: bool,
-    /// Export open runs that have a run timeout. It starts over in Temporal.
+    /// Export even if open runs have a run timeout. Their timeouts start again from zero in Temporal.
     #[arg(long)]
     restart_run_timeouts: bool,
     /// Abort the export if calls would pause for longer than this [default: 1m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     max_pause: Option<Duration>,
-    /// Export the earlier runs of a workflow id whose latest run was deleted. One of them becomes its current run.
+    /// Export a workflow's earlier runs even if its latest run was deleted. Temporal then treats one of the earlier
+    /// runs as the workflow's current run.
     #[arg(long)]
     allow_earlier_runs: bool,
     /// Change nothing, and report the blockers and the expected pause. Exits with code 2 if there are blockers.
@@ -69,12 +70,12 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     if args.dry_run {
         return Ok(status::print_dry_run(target.output, status));
     }
-    let has_ended = |it: &Migration| matches!(it.phase(), Phase::Exported | Phase::ExportStopped);
+    let has_ended = |migration: &Migration| matches!(migration.phase(), Phase::Exported | Phase::ExportStopped);
     let status = status::wait(target, status, has_ended).await?;
     let is_done = status
         .migration
         .as_ref()
-        .is_some_and(|it| it.phase() == Phase::Exported);
+        .is_some_and(|migration| migration.phase() == Phase::Exported);
     status::print(target.output, &[status]);
     Ok(if is_done { Outcome::Done } else { Outcome::Unhealthy })
 }

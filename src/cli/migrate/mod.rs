@@ -15,25 +15,29 @@ use super::Outcome;
 pub(super) enum Command {
     /// Report what a migration would copy, and any blockers. Only reads Temporal, and needs no running cluster.
     Plan(plan::Flags),
-    /// Start copying a namespace from Temporal. Until the cutover, the migration proxy forwards its calls there.
+    /// Start copying a namespace from Temporal.
     ///
-    /// Temporal keeps serving the namespace until the cutover. Run the command again to change the credentials or the
-    /// rate. The cluster does the work, and resumes it after any crash.
+    /// Temporal keeps serving the namespace until the cutover, and this cluster forwards the namespace's calls to
+    /// Temporal. The copying runs in the cluster, and resumes after a crash. Run the command again to change the
+    /// credentials or the rate.
     Start(start::Args),
     /// Show the progress of migrations and exports, and any blockers.
     Status(status::Args),
     /// Compare every run with its copy. A run that differs or is missing is copied again.
     Verify(verify::Args),
-    /// Make this cluster the owner of the namespace. Calls pause briefly, and this cluster then serves them.
+    /// Switch the namespace from Temporal to this cluster. Calls pause briefly, and are then served here.
     ///
-    /// All clients and workers must use this cluster's address by now. If the pause would be too long, the cutover is
-    /// aborted, and Temporal keeps the namespace. Otherwise the namespace is locked in Temporal, which then starts no
-    /// more workflows in it.
+    /// Point all clients and workers at this cluster first. If the pause would exceed --max-pause, the cutover is
+    /// aborted, and Temporal keeps serving the namespace. After a successful cutover, the namespace is locked in
+    /// Temporal, so that no more workflows start there.
     Cutover(cutover::Args),
     /// Abort a migration before its cutover, or an export before it completes.
     ///
-    /// The copy is deleted. After an aborted migration, the migration proxy keeps forwarding calls to Temporal until
-    /// you pass --stop-forwarding.
+    /// Aborting a migration deletes the copy in this cluster. Calls are still forwarded to Temporal until you run the
+    /// command again with --stop-forwarding.
+    ///
+    /// Aborting an export deletes the copy in Temporal if it may have open runs. This cluster keeps serving the
+    /// namespace.
     Abort(abort::Args),
     /// Move a namespace to Temporal, and verify the copy before Temporal becomes its owner.
     ///

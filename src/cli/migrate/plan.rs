@@ -42,7 +42,7 @@ pub(crate) struct Flags {
     /// Read every closed run instead of a sample, and list every finding.
     #[arg(long)]
     thorough: bool,
-    /// Plan to move only those closed runs that have closed within this time, such as 7d [default: all].
+    /// Leave out the runs that closed longer ago than this, such as 7d [default: include all].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     closed_within: Option<Duration>,
     /// Maximum calls per second to Temporal.
@@ -97,7 +97,10 @@ pub(super) async fn run(flags: Flags) -> anyhow::Result<Outcome> {
 fn explain(error: Error) -> anyhow::Error {
     match &error {
         Error::Call(status) if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) => {
-            anyhow!("{error}; pass --temporal-api-key or --temporal-tls-cert-path of a caller that may read it")
+            anyhow!(
+                "{error}; pass --temporal-api-key or --temporal-tls-cert-path with credentials that can read the \
+                 namespace"
+            )
         }
         _ => anyhow!("{error}"),
     }
@@ -191,16 +194,16 @@ fn to_json(options: &Options, plan: &Plan) -> serde_json::Value {
         .findings
         .values()
         .flat_map(|findings| &findings.examples)
-        .map(|it| {
+        .map(|finding| {
             json!({
-                "kind": it.kind, "subject": it.subject, "problem": it.problem, "remedy": it.remedy,
-                "is_blocking": it.is_blocking,
+                "kind": finding.kind, "subject": finding.subject, "problem": finding.problem, "remedy": finding.remedy,
+                "is_blocking": finding.is_blocking,
             })
         });
     let counts: serde_json::Map<_, _> = plan
         .findings
         .iter()
-        .map(|(kind, it)| (kind.clone(), json!(it.count)))
+        .map(|(kind, findings)| (kind.clone(), json!(findings.count)))
         .collect();
     let findings: Vec<_> = findings.collect();
     json!({

@@ -22,15 +22,16 @@ pub(crate) struct Args {
     /// cannot be copied that way.
     #[arg(long)]
     public_api: bool,
-    /// Continue a migration in a cluster that was restored from a backup. Temporal becomes the owner, so all writes
-    /// since a cutover are lost.
+    /// Continue a migration after this cluster was restored from a backup. Temporal serves the namespace again. If the
+    /// namespace was cut over after that backup, all changes made since the cutover are lost.
     #[arg(long)]
     after_restore: bool,
-    /// Move only those closed runs that have closed within this time, such as 7d. All open runs move [default: all].
+    /// Do not copy the runs that closed longer ago than this, such as 7d. Open runs are always copied [default: copy
+    /// all].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     closed_within: Option<Duration>,
-    /// Start although the namespace was cut over before. Temporal lacks everything since then, and the cluster that
-    /// took it must no longer run it.
+    /// Migrate a namespace that was already migrated once. Changes made after that cutover will not be copied. First
+    /// stop the namespace's workflows in the cluster that received it.
     #[arg(long)]
     ignore_handover: bool,
     /// Wait until everything has been copied once.
@@ -60,8 +61,16 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         .map_err(rpc_error)?
         .into_inner();
     if args.wait {
-        let is_copied = |it: &Migration| it.progress.as_ref().is_some_and(|progress| progress.is_first_pass_done);
-        status = status::wait(target, status, |it| it.phase() != Phase::Copying || is_copied(it)).await?;
+        let is_copied = |migration: &Migration| {
+            migration
+                .progress
+                .as_ref()
+                .is_some_and(|progress| progress.is_first_pass_done)
+        };
+        status = status::wait(target, status, |migration| {
+            migration.phase() != Phase::Copying || is_copied(migration)
+        })
+        .await?;
     }
     status::print(target.output, &[status]);
     Ok(Outcome::Done)

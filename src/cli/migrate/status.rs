@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_backup::format_time;
+use bristlecone_proto::Required;
 use bristlecone_proto::migration::finding::Kind;
 use bristlecone_proto::migration::{Cutover, Finding, ListMigrationsRequest, Migration, MigrationStatus, Verification};
 use bristlecone_proto::time::{NANOS_PER_MS, duration_nanos, nanos};
@@ -54,18 +55,19 @@ pub(super) async fn wait(
     // Dropping the bar clears it.
     let bar = ProgressBar::new(0).with_style(style);
     let mut last_healthy = Instant::now();
-    let mut known = status.migration.clone().unwrap_or_default();
+    let mut known = status.migration.clone().required("MigrationStatus.migration")?;
     let mut reported = String::new();
     let mut has_named_worker = false;
     while !is_done(&known) {
         let awaits_workers = known
             .cutover
             .as_ref()
-            .is_some_and(|it| it.finished.is_none() && !it.ignores_direct_workers);
-        if let Some(worker) = known
-            .findings
-            .iter()
-            .find(|it| it.kind() == Kind::DirectWorker && awaits_workers)
+            .is_some_and(|cutover| cutover.finished.is_none() && !cutover.ignores_direct_workers);
+        if awaits_workers
+            && let Some(worker) = known
+                .findings
+                .iter()
+                .find(|finding| finding.kind() == Kind::DirectWorker)
             && !std::mem::replace(&mut has_named_worker, true)
         {
             let subject = worker.subject.escape_debug();
@@ -79,7 +81,7 @@ pub(super) async fn wait(
         let problem = match fetch(target, &status.namespace).await {
             Ok(mut found) => {
                 let latest = found.pop().context("the namespace was deleted")?;
-                let migration = latest.migration.clone().unwrap_or_default();
+                let migration = latest.migration.clone().required("MigrationStatus.migration")?;
                 let progress = migration.progress.clone().unwrap_or_default();
                 bar.set_length(progress.runs_total);
                 bar.set_position(progress.runs_copied);
@@ -87,7 +89,7 @@ pub(super) async fn wait(
                 let has_advanced = known
                     .progress
                     .as_ref()
-                    .is_some_and(|it| it.bytes_copied != progress.bytes_copied);
+                    .is_some_and(|earlier| earlier.bytes_copied != progress.bytes_copied);
                 // The node that responded may be behind the one that took the request.
                 if migration.attempt >= known.attempt {
                     status = latest;
@@ -230,21 +232,21 @@ fn to_json(status: &MigrationStatus) -> Value {
     let migration = status.migration.clone().unwrap_or_default();
     let progress = migration.progress.clone().unwrap_or_default();
     let text = |time: Option<prost_types::Timestamp>| time.map(|time| time.to_string());
-    let verification = migration.verification.as_ref().map(|it| {
+    let verification = migration.verification.as_ref().map(|verification| {
         json!({
-            "finished": text(it.finished),
-            "runs_equal": it.runs_equal,
-            "runs_behind": it.runs_behind,
-            "runs_different": it.runs_different,
-            "failure": it.failure,
+            "finished": text(verification.finished),
+            "runs_equal": verification.runs_equal,
+            "runs_behind": verification.runs_behind,
+            "runs_different": verification.runs_different,
+            "failure": verification.failure,
         })
     });
-    let cutover = migration.cutover.as_ref().map(|it| {
+    let cutover = migration.cutover.as_ref().map(|cutover| {
         json!({
-            "finished": text(it.finished),
-            "attempts": it.attempts,
-            "pause_ms": pause_ms(it),
-            "failure": it.failure,
+            "finished": text(cutover.finished),
+            "attempts": cutover.attempts,
+            "pause_ms": pause_ms(cutover),
+            "failure": cutover.failure,
         })
     });
     json!({
@@ -268,10 +270,17 @@ fn to_json(status: &MigrationStatus) -> Value {
 }
 
 fn findings_json(findings: &[Finding]) -> Value {
-    let time = |it: &Finding| it.time.map(|time| time.to_string());
+    let time = |finding: &Finding| finding.time.map(|time| time.to_string());
     findings
         .iter()
-        .map(|it| json!({ "kind": labels(it).0, "subject": it.subject, "message": it.message, "time": time(it) }))
+        .map(|finding| {
+            json!({
+                "kind": labels(finding).0,
+                "subject": finding.subject,
+                "message": finding.message,
+                "time": time(finding),
+            })
+        })
         .collect()
 }
 

@@ -22,8 +22,8 @@ const CONCURRENT_READS: usize = 4;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// File with one workflow id on each line, such as from Temporal's database. Their current runs are copied and
-    /// compared too, even if Temporal's listings lack them.
+    /// File with one workflow id per line, for example from Temporal's database. The current runs of these workflows
+    /// are also copied and compared, even if Temporal does not list them.
     #[arg(long, value_name = "FILE")]
     workflow_ids: Option<PathBuf>,
     #[command(flatten)]
@@ -39,13 +39,16 @@ pub(super) async fn run(Args { workflow_ids, scope }: Args) -> anyhow::Result<Ou
         describe_all(target, &request.namespace, path).await?;
     }
     let status = call_with_retries(target, async |admin| admin.verify_migration(request.clone()).await).await?;
-    let of = |migration: &Migration| migration.verification.clone().unwrap_or_default();
-    let number = status.migration.as_ref().map_or(0, |it| of(it).number);
-    let status = status::wait(target, status, |it| {
-        of(it).number >= number && of(it).finished.is_some()
+    let verification_of = |migration: &Migration| migration.verification.clone().unwrap_or_default();
+    let number = status
+        .migration
+        .as_ref()
+        .map_or(0, |migration| verification_of(migration).number);
+    let status = status::wait(target, status, |migration| {
+        verification_of(migration).number >= number && verification_of(migration).finished.is_some()
     })
     .await?;
-    let result = status.migration.as_ref().map(of).unwrap_or_default();
+    let result = status.migration.as_ref().map(verification_of).unwrap_or_default();
     status::print(target.output, &[status]);
     Ok(if result.runs_different == 0 && result.failure.is_empty() {
         Outcome::Done

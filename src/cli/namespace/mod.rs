@@ -10,7 +10,10 @@ use super::Outcome;
 pub(super) enum Command {
     /// Show the stored bytes and open workflows of each namespace, and its quotas.
     Usage(usage::Args),
-    /// Stop a namespace's calls, timers and retention, and keep its data until it is undeleted or deleted.
+    /// Stop a namespace without deleting its data.
+    ///
+    /// Calls from its clients and workers are rejected, and its timers, schedules and retention stop. Undo this with
+    /// `namespace undelete`.
     SoftDelete(soft_delete::Args),
     /// Undo a soft deletion, or a deletion whose delay has not expired yet.
     Undelete(undelete::Args),

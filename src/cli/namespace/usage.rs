@@ -11,7 +11,7 @@ use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Show only this namespace. Showing all needs a role in the cluster.
+    /// Show only this namespace. Showing all namespaces requires a cluster-wide role.
     #[arg(long, short, value_name = "NAME")]
     namespace: Option<String>,
     #[command(flatten)]

@@ -1,4 +1,5 @@
-//! `bristlecone quarantine`: lists and releases the entities that were stopped because a step failed.
+//! `bristlecone quarantine`: lists and releases the workflows and other entities that were stopped because the state
+//! machine failed to process them.
 
 mod list;
 mod release;
@@ -10,7 +11,7 @@ use super::cluster::client::Target;
 pub(super) enum Command {
     /// List quarantined workflows, schedules and standalone activities, with the reason for each.
     List(Target),
-    /// Release a workflow from quarantine.
+    /// Let a quarantined workflow run again. Fix the cause first; `quarantine list` shows it.
     Release(release::Args),
 }
 

@@ -1,4 +1,4 @@
-//! `bristlecone shard`: inspects shards, and splits or moves one ahead of the automatic placement.
+//! `bristlecone shard`: inspects shards, and splits or moves them manually.
 
 mod describe;
 mod list;
@@ -21,9 +21,9 @@ pub(super) enum Command {
     List(Target),
     /// Show one shard, and the state of each of its replicas.
     Describe(describe::Args),
-    /// Split a shard in the middle. The cluster does this by itself when it needs more shards.
+    /// Split a shard into two halves. The cluster also does this automatically when it needs more shards.
     ///
-    /// Both halves stay on the same nodes, so no data is copied. Shards are never merged.
+    /// Both halves stay on the same nodes, so no data is copied. A split cannot be undone.
     #[command(after_help = help::SHARD_SPLIT)]
     Split(split::Args),
     /// Move one replica of a shard to another node, and wait for the move to finish.

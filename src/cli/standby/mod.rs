@@ -17,8 +17,9 @@ pub(super) enum Command {
     Status(Target),
     /// Turn the standby into a cluster, at its newest restore point.
     ///
-    /// Needs a majority of the standby's nodes, and is safe to repeat. It does not affect the primary. The new cluster
-    /// runs no workflows until `cluster resume`.
+    /// A promoted standby can never follow the primary again. The promotion does not stop the primary, and the new
+    /// cluster runs no workflows until `cluster resume`. The command needs a majority of the standby's nodes, and is
+    /// safe to repeat.
     Promote(promote::Args),
 }
 
@@ -38,10 +39,12 @@ fn cluster_text(cluster: &PromotedCluster, target: &Target) -> String {
     let source = &restore.source_cluster_id;
     let time = restore.point_time.unwrap_or_default();
     let content = match restore.read_only_since {
-        Some(since) => format!("It has every write, unless that cluster's read-only hold of {since} has ended"),
+        Some(since) => {
+            format!("It has every write, unless the primary was resumed after it became read-only at {since}")
+        }
         None => format!("It has the writes that were acknowledged before {time}"),
     };
-    // With two sites, the default address may well be the other one's.
+    // Include the address, because with two sites the default address may belong to the other site.
     let resume = format!("bristlecone cluster resume{}", target.address_flag());
     let next = match restore.resumed {
         Some(resumed) => format!("It was resumed at {resumed}."),

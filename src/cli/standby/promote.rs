@@ -1,8 +1,9 @@
-//! `bristlecone standby promote`: turns a standby into a held cluster.
+//! `bristlecone standby promote`: turns a standby into a cluster, which runs no workflows until it is resumed.
 
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use bristlecone_proto::Required;
 use bristlecone_proto::admin::{PromoteStandbyRequest, StandbyStatusRequest, StandbyStatusResponse};
 use bristlecone_proto::backup::PromotedCluster;
 use bristlecone_proto::grpc::is_transient;
@@ -29,13 +30,15 @@ const OLD_POINT_SECONDS: i64 = 60;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Lose nothing: wait for the last point of a primary that `cluster hold --read-only` has stopped.
+    /// Make a planned switch that loses no writes, by waiting for the primary's final restore point. Run
+    /// `cluster hold --read-only` on the primary first.
     #[arg(long)]
     switchover: bool,
-    /// Make a copy for a rehearsal, as `backup restore --clone` does. It can never take over from the primary.
+    /// Turn the standby into a clone for a rehearsal, like `backup restore --clone`. Afterwards it can never take over
+    /// from the primary.
     #[arg(long)]
     clone: bool,
-    /// How long to wait for the cluster.
+    /// How long to wait for the promotion to finish.
     #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = crate::duration::timeout)]
     timeout: Duration,
     #[command(flatten)]
@@ -63,7 +66,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let cluster = await_cluster(&args, request).await?;
     if cluster.replicas_min < status.quorum.min(2) {
         output::warn(
-            "only one node had this point. If you can, wait for `bristlecone cluster health` before you resume",
+            "the promoted cluster has only one copy of its data. If you can, wait until `bristlecone cluster health` \
+             shows no missing replicas before you resume",
         );
     }
     match args.target.output {
@@ -76,11 +80,11 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 /// Says what the promotion would lose.
 fn summary(args: &Args, status: &StandbyStatusResponse) -> anyhow::Result<String> {
     let point = status.point.clone().context(
-        "no node of the standby has loaded a restore point yet. If the newest is corrupt, find an intact one with \
-         `bristlecone backup verify --all`, and pass it to `bristlecone backup restore --point`",
+        "no node of the standby has loaded a restore point yet. If the newest point is corrupt, find an intact point \
+         with `bristlecone backup verify --all`, and pass it to `bristlecone backup restore --point`",
     )?;
     let id = point.id;
-    let point = point.content.unwrap_or_default();
+    let point = point.content.required("NamedPoint.content")?;
     let time = point.time.unwrap_or_default();
     let age = age(status, point.time).unwrap_or(0);
     let mut lines = vec![format!(
@@ -89,17 +93,19 @@ fn summary(args: &Args, status: &StandbyStatusResponse) -> anyhow::Result<String
         period(age)
     )];
     if args.clone {
-        lines.push("It becomes a clone, and can then no longer serve for a failover.".into());
+        lines.push("The standby becomes a clone, and can no longer be used for a failover.".into());
     } else if args.switchover {
         lines.push("The promotion waits for the primary's last point, and loses nothing.".into());
     } else if point.read_only_since.is_some() {
-        lines.push("The primary was read-only then, so nothing is lost unless it has been resumed since.".into());
+        lines.push(
+            "The primary was read-only at that point, so nothing is lost unless it has been resumed since.".into(),
+        );
     } else {
         lines.push(format!(
             "The primary's writes after {time} are lost, and later activities run again."
         ));
-        let hint = "If the primary accepted writes for long after that, and its disks survive, `bristlecone cluster \
-                    recover` loses less.";
+        let hint = "If the primary kept accepting writes long after that time, and its disks have survived, \
+                    `bristlecone cluster recover` loses less data.";
         lines.extend((age > OLD_POINT_SECONDS).then(|| hint.to_owned()));
     }
     Ok(lines.join("\n"))

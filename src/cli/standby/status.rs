@@ -16,7 +16,7 @@ use crate::output::{print_json, print_line};
 
 /// A node that is further behind than this is a problem.
 const LAG_SECONDS_MAX: i64 = 60;
-/// So is a backup whose newest point is older. An idle primary stores one every five minutes.
+/// A backup whose newest point is older than this is a problem. Even an idle primary stores a point every five minutes.
 const BACKUP_AGE_SECONDS_MAX: i64 = 420;
 
 pub(super) async fn run(target: Target) -> anyhow::Result<Outcome> {
@@ -92,7 +92,7 @@ pub(super) fn problems(status: &StandbyStatusResponse) -> Vec<String> {
                 .nodes
                 .iter()
                 .map(value)
-                .filter(|it| !it.is_empty())
+                .filter(|text| !text.is_empty())
                 .collect::<BTreeSet<_>>(),
         )
     };
@@ -103,10 +103,17 @@ pub(super) fn problems(status: &StandbyStatusResponse) -> Vec<String> {
         ));
     }
     if distinct(|node| &node.version).len() > 1 {
-        found.push("the nodes have different versions, so only some of them could keep their rows".into());
+        found.push(
+            "the nodes have different versions, so only some of them could keep their data in a promotion; run the \
+             same version on all of them"
+                .into(),
+        );
     }
     found.extend(distinct(|node| &node.successor_id).into_iter().map(|successor| {
-        format!("cluster {successor} has replaced the primary; to follow that one, start with empty data directories")
+        format!(
+            "cluster {successor} has replaced the primary; to follow the new cluster, restart the standby's nodes with \
+             empty data directories"
+        )
     }));
     let newest = status
         .nodes
@@ -224,11 +231,11 @@ fn source_of(node: &StandbyNode) -> &str {
 }
 
 fn name_of(node: &StandbyNode) -> &str {
-    node.member.as_ref().map_or("", |it| {
-        if it.name.is_empty() {
-            &it.internal_address
+    node.member.as_ref().map_or("", |member| {
+        if member.name.is_empty() {
+            &member.internal_address
         } else {
-            &it.name
+            &member.name
         }
     })
 }

@@ -28,8 +28,8 @@ pub(super) enum Command {
 pub(super) enum LimitCommand {
     /// Set limits, and keep the queue's other limits. Requires the namespace's admin role.
     ///
-    /// A limit of 0 stops dispatch. Running attempts are never interrupted, and those that started while the queue had
-    /// no limit are not counted.
+    /// A limit of 0 stops the dispatch of activities. Running attempts are never interrupted. Attempts that started
+    /// while the queue had no limit do not count towards the new limit.
     Set(SetArgs<QueueArgs>),
     /// Remove limits. Requires the namespace's admin role.
     Unset(UnsetArgs<QueueArgs>),
@@ -69,11 +69,11 @@ pub(super) struct SetArgs<S: Subject> {
     /// Limit for all fairness keys together.
     #[arg(long, value_name = "COUNT", group = "limits")]
     max: Option<u32>,
-    /// Limit for each fairness key that has no limit of its own. Tasks and workflows without a key share one such
-    /// limit.
+    /// Limit for each fairness key that has no limit of its own. All tasks and workflows without a key count as one
+    /// key.
     #[arg(long, value_name = "COUNT", group = "limits")]
     per_key: Option<u32>,
-    /// Limit for one fairness key. May be repeated. An empty KEY selects those without a key.
+    /// Limit for one fairness key. May be repeated. An empty KEY stands for the tasks and workflows that have no key.
     #[arg(long, value_name = "KEY=COUNT", value_parser = parse_key_limit, group = "limits")]
     key: Vec<(String, u32)>,
     /// A note that `describe` shows until the next change.
@@ -86,7 +86,7 @@ pub(super) struct SetArgs<S: Subject> {
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("limits").required(true).multiple(true)))]
 pub(super) struct UnsetArgs<S: Subject> {
-    /// Remove the total limit and those of all keys.
+    /// Remove all limits: the total, the per-key default, and the limits of individual keys.
     #[arg(long, group = "limits", conflicts_with_all = ["max", "per_key", "key"])]
     all: bool,
     /// Remove the limit for all fairness keys together.

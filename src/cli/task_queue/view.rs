@@ -93,7 +93,8 @@ pub(super) fn print_list(output: Output, title: &str, queues: &[LimitedQueue]) {
     ]);
     for queue @ LimitedQueue { limit, status, .. } in queues {
         let limit = limit.clone().unwrap_or_default();
-        let count = |of: fn(&LimitStatus) -> u64| status.as_ref().map_or("?".to_owned(), |it| of(it).to_string());
+        let count =
+            |of: fn(&LimitStatus) -> u64| status.as_ref().map_or("?".to_owned(), |status| of(status).to_string());
         rows.add_row([
             name_text(subject(queue).2),
             max_text(limit.queue_max),
@@ -182,7 +183,9 @@ fn queue_json(queue: &LimitedQueue) -> Value {
     });
     let (field, _, name) = subject(queue);
     let mut json = json!({ field: name, "limit": queue.limit.as_ref().map(limit_json), "status": status });
-    if let Some(fields) = json.as_object_mut().filter(|_| queue.silent_broker != 0) {
+    if queue.silent_broker != 0
+        && let Some(fields) = json.as_object_mut()
+    {
         fields.insert("silent_broker".into(), queue.silent_broker.into());
     }
     json

@@ -11,8 +11,8 @@ use crate::task_queue::{self, DescribeArgs, Scope, SetArgs, Subject, UnsetArgs};
 pub(crate) enum Command {
     /// Set limits, and keep the type's other limits. Requires the namespace's admin role.
     ///
-    /// Further starts are accepted, and wait in the start queue. A limit of 0 lets no run begin. Runs that have begun
-    /// are counted, but never interrupted.
+    /// Starts above the limit still succeed, but their runs wait in a queue until there is room. A limit of 0 makes all
+    /// new runs wait. Runs that are already running count towards the limit, but are never interrupted.
     Set(SetArgs<TypeArgs>),
     /// Remove limits. Requires the namespace's admin role.
     Unset(UnsetArgs<TypeArgs>),
@@ -28,7 +28,7 @@ pub(crate) struct TypeArgs {
     /// The workflow type.
     #[arg(long = "type", value_name = "NAME", value_parser = NonEmptyStringValueParser::new(), group = "types")]
     workflow_type: Option<String>,
-    /// The workflows of all types together. These limits apply in addition to those of a type.
+    /// Select the limits on all workflow types together. They apply in addition to each type's own limits.
     #[arg(long, group = "types")]
     all_types: bool,
     #[command(flatten)]

@@ -1,4 +1,5 @@
-//! Finds the conditions that make a cluster unhealthy.
+//! Finds the conditions that make a cluster unhealthy, such as a lost quorum or an unreachable node. `view.rs` calls
+//! it, and `kinds.rs` has the remedies. Less severe conditions are in `warnings.rs`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -128,7 +129,7 @@ fn reported_faults(view: &ClusterView, status: &ClusterStatusResponse, report: &
     let errors = errors.map(|error| kinds::CANNOT_RESTART.found(format!("{label} would fail to restart: {error}")));
     let slow = (is_too_slow(report) && report.disk_hung_ms == 0).then(|| {
         let summary = format!(
-            "{label} waits {} ms for its CPU or disk, so it is no redundancy",
+            "{label} waits {} ms for its CPU or disk, so its replicas do not count towards fault tolerance",
             report.delay_ms
         );
         kinds::NODE_SLOW.found(summary).command("doctor")

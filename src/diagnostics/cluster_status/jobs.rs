@@ -1,4 +1,5 @@
-//! Describes the background jobs of the meta group's leader.
+//! Derives the state of each background job of the meta group's leader for the cluster's status, and warns about jobs
+//! that keep failing.
 
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_engine::metadata::jobs::Job;
@@ -46,7 +47,10 @@ pub(super) fn all(status: &ClusterStatusResponse, groups: &[GroupView], is_held:
             .filter(|report| report.is_running);
         let failing_seconds = running.and_then(|report| report.failing_seconds);
         // The clock of an earlier leader may be ahead.
-        let failed = running.filter(|_| failing_seconds.is_some()).unwrap_or(failed);
+        let failed = match running {
+            Some(report) if failing_seconds.is_some() => report,
+            _ => failed,
+        };
         let state = match running {
             Some(_) if failing_seconds.is_some() => "failing",
             Some(_) => "ok",

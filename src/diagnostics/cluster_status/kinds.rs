@@ -1,7 +1,8 @@
 //! The kinds of problems, each with its severity and remedy. `docs/operate/health.md` lists them.
 //!
 //! # Contract
-//! A name never changes. Commands contain only numbers and fixed text, so they are safe to paste into a shell.
+//! The name of a kind never changes, because scripts match on it. Commands contain only numbers and fixed text, so they
+//! are safe to paste into a shell.
 
 use bristlecone_proto::admin::Problem;
 use bristlecone_proto::admin::problem::Severity::{self, Critical, Error, Warning};
@@ -40,9 +41,9 @@ macro_rules! kinds {
 
 kinds! {
     QUORUM_LOST: "quorum-lost", Critical, Some("quorum lost: {} groups have no live majority"),
-        "Start the missing nodes with their original data and addresses, or with --join if all addresses have changed. \
-         If they are running like that, the responding node is cut off from them: ask another node. If their disks \
-         hang or are full, repair that. If their disks are lost, see docs/operate/disaster-recovery.md.";
+        "Start the missing nodes with their original data and addresses, or with --join if all addresses have \
+         changed. If they are already running, the responding node is cut off from them: ask another node. If their \
+         disks hang or are full, fix the disks. If their disks are lost, see docs/operate/disaster-recovery.md.";
     CANNOT_COMMIT: "cannot-commit", Critical, Some("{} shards cannot commit"),
         "Read the log of the shard's leader. If the fault is in that node, drain it, so that another replica leads. \
          See docs/operate/health.md.";
@@ -50,19 +51,21 @@ kinds! {
         "Do not remove or restart nodes yet. Compare the replicas, and follow docs/operate/self-repair.md.";
     NODE_UNREACHABLE: "node-unreachable", Error, None,
         "Start the node with its data directory, or restore the network to its internal address. Only if its disk is \
-         lost for good, join a new node and then remove this one. A removal is permanent, and needs a quorum.";
+         permanently lost, join a new node and then remove the unreachable node. A removal is permanent, and needs a \
+         quorum.";
     LINK_DOWN: "link-down", Error, Some("{} connections between running nodes fail"),
-        "Check firewalls, the MTU, and that the second node's internal address resolves to it on the first. Other \
-         nodes relay their traffic meanwhile, so stop no node unless the cluster still survives a failure.";
+        "Check firewalls, the MTU, and that the target node's internal address resolves correctly on the node that \
+         cannot connect. Other nodes relay the traffic meanwhile, so do not stop a node unless the cluster still \
+         survives a failure.";
     CANNOT_RESTART: "cannot-restart", Error, Some("{} invalid or missing files would stop nodes from restarting"),
-        "Correct the file, and stop no node until then. The node keeps running with what it last loaded. \
+        "Correct the file, and do not stop any node until then. The node keeps running with what it last loaded. \
          `bristlecone config validate` checks files before you deploy them.";
     WRONG_CLUSTER: "wrong-cluster", Error, None,
         "Check that the node was started with its own data directory, and that its address resolves to it.";
     NODE_UNREADY: "node-unready", Error, None,
-        "Wait for the node to catch up, and stop no other node meanwhile. If it makes no progress, read its log.";
+        "Wait for the node to catch up, and do not stop another node meanwhile. If it makes no progress, read its log.";
     NODE_STOPPING: "node-stopping", Error, None,
-        "Start the node again once it has exited, and stop no other node until it is ready.";
+        "Start the node again once it has exited, and do not stop another node until it is ready.";
     NODE_REPAIRING: "node-repairing", Error, None,
         "Keep the other nodes running until the repair ends. Then check this node's disk and memory. See \
          docs/operate/self-repair.md.";
@@ -70,8 +73,8 @@ kinds! {
         "Enlarge the node's disk, free space or inodes on it, or join nodes, to which its replicas then move. If all \
          disks are full, join at least two. Never delete files in the data directory. The node recovers by itself.";
     DISK_HUNG: "disk-hung", Error, None,
-        "Repair the node's disk or volume, and stop no other node meanwhile. If another node has room, the replicas \
-         are rebuilt there after the rebuild delay. If none has, join one. See docs/operate/scaling.md.";
+        "Repair the node's disk or volume, and do not stop another node meanwhile. If another node has room, the \
+         replicas are rebuilt there after the rebuild delay. Otherwise, add a node. See docs/operate/scaling.md.";
     NODE_SLOW: "node-slow", Error, None,
         "Check the node's CPU limit and the latency of its disk. If they cannot be improved, replace the node.";
     REPLICA_STALLED: "replica-stalled", Error, Some("{} replicas take no entries"),
@@ -85,7 +88,7 @@ kinds! {
         "An election takes a few seconds. If it takes longer, check the network between the group's nodes, and their \
          clocks.";
     REPLACING_VOTER: "replacing-voter", Error, Some("{} voters on removed nodes are still being replaced"),
-        "Wait for the new replicas to catch up, and stop no node meanwhile.";
+        "Wait for the new replicas to catch up, and do not stop any node meanwhile.";
     REPLICA_SUSPENDED: "replica-suspended", Error, Some("{} replicas lost entries that they had acknowledged"),
         "Stop the node, and start it with an empty data directory and --join. Find out why its disk lost synced \
          writes. See docs/reference/durability.md.";
@@ -129,7 +132,8 @@ kinds! {
     RECENT_REPAIRS: "recent-repairs", Warning, None,
         "Check the node's disk and memory, and replace the node if it needs another repair.";
     WORKFLOWS_QUARANTINED: "workflows-quarantined", Warning, None,
-        "List them with their reasons, and then release or delete each. See docs/operate/health.md.";
+        "List the quarantined workflows with their reasons, and then release or delete each one. See \
+         docs/operate/health.md.";
     BACKUP: "backup", Warning, None,
         "Check that every node can write to the destination and has the same key. See docs/operate/backup.md.";
     CONFIG_IGNORED: "config-ignored", Warning, Some("{} dynamic configuration entries do not apply as written"),
@@ -139,10 +143,11 @@ kinds! {
     MEMORY_PRESSURE: "memory-pressure", Warning, None,
         "Give the node more memory and raise its --memory-limit, or add nodes. See docs/reference/memory.md.";
     AUDIT_LOG: "audit-log-failing", Warning, None,
-        "Free or repair the disk of the audit log. Until then, the node's shards terminate and delete nothing. To \
-         move them, drain the node by a command to another node.";
+        "Free space on the audit log's disk, or repair the disk. Until then, the shards that this node leads cannot \
+         terminate or delete workflows. To move those shards, drain the node, and send that command to a different \
+         node.";
     CLOCK_SKEW: "clock-skew", Warning, None,
-        "Synchronize the node's clock, for example with NTP. It leads no groups until then.";
+        "Synchronize the node's clock, for example with NTP. The node leads no groups until then.";
     CERTIFICATE: "certificate", Warning, None,
         "Replace the certificate and its key. The node loads the new files without a restart. See docs/operate/tls.md.";
     API_KEY: "api-key-expiring", Warning, Some("{} API keys that are in use expire soon or have expired"),
@@ -153,7 +158,7 @@ kinds! {
     DRAINED: "node-drained", Warning, None,
         "Undrain the node when its maintenance is over.";
     LEAVING: "node-leaving", Warning, None,
-        "Keep the node running, and repeat the command until its replicas have moved.";
+        "Keep the node running, and repeat `bristlecone cluster leave` until the node's replicas have moved.";
 }
 
 impl Kind {

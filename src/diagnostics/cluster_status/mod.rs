@@ -1,5 +1,9 @@
 //! Draws conclusions from the nodes' status reports: the state of each node and group, and the cluster's problems.
 //!
+//! The admin service collects the reports. `cluster status`, `cluster health`, `doctor` and the console show the
+//! results. `view.rs` combines the reports, `checks.rs` and `warnings.rs` find the problems, and `kinds.rs` has their
+//! remedies.
+//!
 //! # Contract
 //! Everything here is a pure function of a `ClusterStatusResponse`, so the server and the CLI agree.
 

@@ -1,4 +1,4 @@
-//! Describes the moves of replicas that are in progress.
+//! Describes the replicas that are being moved between nodes, for the cluster's status.
 
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::admin::ClusterStatusResponse;
@@ -22,7 +22,7 @@ pub struct MoveView {
     pub sent_bytes: u64,
     /// While copying, the approximate size of the snapshot.
     pub estimated_bytes: u64,
-    /// The log entries that the target lacks, once it has its snapshot.
+    /// The log entries that the target is missing, once it has its snapshot.
     pub lag: Option<u64>,
     /// The time since the last progress.
     pub idle_seconds: u64,
@@ -55,7 +55,7 @@ impl MoveView {
                 .unwrap_or("waiting"),
             sent_bytes: snapshot.sent_bytes,
             estimated_bytes: snapshot.estimated_bytes.max(snapshot.sent_bytes),
-            lag: status.lag.filter(|_| status.snapshot.is_none()),
+            lag: if status.snapshot.is_some() { None } else { status.lag },
             idle_seconds: status.idle_seconds,
             stuck: status.is_stuck,
         }

@@ -1,4 +1,4 @@
-//! Describes the splits in progress, and finds the shards that the map does not have yet.
+//! Describes the splits in progress, and finds the shards that the shard map does not list yet.
 //!
 //! # Contract
 //! A group splits before the map is updated, and the responding node's map may be older than the reports. In between,
@@ -26,7 +26,7 @@ pub struct SplitView {
     pub cut: u32,
     /// For how long the split has been in progress, as far as the nodes know.
     pub seconds: u64,
-    /// That is too long.
+    /// The split has taken at least [`SPLIT_SECONDS_MAX`].
     pub stuck: bool,
 }
 
@@ -64,11 +64,13 @@ pub(super) fn owners(status: &ClusterStatusResponse, shard: &Shard) -> Vec<Shard
     let slots = shard.first_slot..shard.end_slot;
     let newer: Vec<&GroupStatus> = reports
         .filter(is_newer)
-        .filter(|it| slots.contains(&it.first_slot))
+        .filter(|group| slots.contains(&group.first_slot))
         .collect();
     let mut first_slots: BTreeMap<u32, u64> = newer.iter().map(|group| (group.first_slot, group.group_id)).collect();
     // The parent has split, but no node may have opened the child yet.
-    if let Some(split) = shard.current_split.as_ref().filter(|_| !newer.is_empty()) {
+    if !newer.is_empty()
+        && let Some(split) = &shard.current_split
+    {
         first_slots.insert(split.cut, split.child_group_id);
     }
     first_slots.insert(shard.first_slot, shard.group_id);

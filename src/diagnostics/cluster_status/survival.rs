@@ -1,9 +1,10 @@
-//! Works out which failures the cluster survives now, and where its labels and settings fall short.
+//! Works out how many node, zone or region failures the cluster would survive now, for the cluster's status. Also warns
+//! about missing `--locality` labels and badly spread replicas.
 //!
 //! # Contract
 //! A failure is survived if every voter set of every group keeps a majority of reliable voters, whichever regions,
-//! zones or nodes fail. A member without a label could be anywhere, so one such voter rules out a claim about that
-//! label.
+//! zones or nodes fail. A member without a zone label could be in any zone, so a single such voter means that no zone
+//! failure is reported as survivable. The same applies to regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +33,7 @@ impl Domain {
         }
     }
 
-    /// Returns the name of the domain that holds `node`, or `None` if it lacks the label.
+    /// Returns the name of the domain that holds `node`, or `None` if the node does not have the label.
     fn of(self, node: &NodeView) -> Option<String> {
         match self {
             Self::Region => (!node.region.is_empty()).then(|| node.region.clone()),
@@ -131,7 +132,11 @@ pub(super) fn warnings(view: &ClusterView) -> Vec<Finding> {
 fn missing_labels(view: &ClusterView, domain: Domain) -> Option<Finding> {
     let (with, without): (Vec<&NodeView>, Vec<&NodeView>) =
         view.current_members().partition(|node| domain.of(node).is_some());
-    let first = view.node_label(without.first().filter(|_| !with.is_empty())?.id);
+    if with.is_empty() {
+        return None;
+    }
+
+    let first = view.node_label(without.first()?.id);
     let count = without.len();
     let all = with.len() + without.len();
     let label = domain.name();

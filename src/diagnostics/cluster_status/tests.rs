@@ -107,9 +107,13 @@ fn reports_shedding_unready_and_stopping_nodes() {
     let mut status = three_nodes();
     change_node(&mut status, 1, |node| node.shedding = "the disk is nearly full".into());
     change_node(&mut status, 2, |node| {
-        (node.ready, node.unready_reason) = (false, "it is behind".into())
+        node.ready = false;
+        node.unready_reason = "it is behind".into();
     });
-    change_node(&mut status, 3, |node| (node.ready, node.stopping) = (false, true));
+    change_node(&mut status, 3, |node| {
+        node.ready = false;
+        node.stopping = true;
+    });
     assert_eq!(
         problems_of(status),
         [
@@ -182,22 +186,22 @@ fn a_node_that_only_responds_is_no_redundancy() {
     type Fault = fn(&mut ClusterStatusResponse);
     let faults: [(&str, usize, Fault); 6] = [
         ("node-slow", 3, |status| {
-            change_node(status, 3, |node| node.delay_ms = 900)
+            change_node(status, 3, |node| node.delay_ms = 900);
         }),
         ("disk-hung", 2, |status| {
-            change_node(status, 3, |node| node.disk_hung_ms = 9_000)
+            change_node(status, 3, |node| node.disk_hung_ms = 9_000);
         }),
         ("disk-full", 3, |status| {
-            change_node(status, 3, |node| node.shedding = "the disk is full".into())
+            change_node(status, 3, |node| node.shedding = "the disk is full".into());
         }),
         ("replica-stalled", 2, |status| {
-            status.nodes.get_mut(&1).unwrap().groups[1].stalled_ms = [(3, 9_000)].into()
+            status.nodes.get_mut(&1).unwrap().groups[1].stalled_ms = [(3, 9_000)].into();
         }),
         ("link-down", 3, |status| {
-            change_node(status, 1, |node| node.relays = [(3, 2)].into())
+            change_node(status, 1, |node| node.relays = [(3, 2)].into());
         }),
         ("link-down", 3, |status| {
-            change_node(status, 3, |node| node.unreachable_peers = vec![1])
+            change_node(status, 3, |node| node.unreachable_peers = vec![1]);
         }),
     ];
     for (kind, live, fault) in faults {

@@ -205,7 +205,7 @@ pub struct GroupView {
     pub last_index: u64,
     /// The lag in entries of each responding voter that is too far behind to take part in commits soon, by node id.
     pub far_behind: BTreeMap<u64, u64>,
-    /// The number of the leader's entries that each replica lacks, by node id, where that is known.
+    /// The number of the leader's entries that each replica is missing, by node id, where that is known.
     pub lag: BTreeMap<u64, u64>,
     /// The applied index and state hash of each responding replica, by node id.
     pub replicas: BTreeMap<u64, ReplicaView>,
@@ -216,7 +216,7 @@ pub struct GroupView {
 pub struct ReplicaView {
     /// The last entry that the replica has applied.
     pub applied_index: u64,
-    /// A hash of the entries up to that one.
+    /// A hash of the entries up to `applied_index`.
     pub state_hash: u64,
 }
 
@@ -328,12 +328,11 @@ impl NodeView {
             .get(&id)
             .and_then(|reply| reply.repair.clone())
             .unwrap_or_default();
-        let failure = status
-            .connection_failures
-            .get(&id)
-            .filter(|_| !responded)
-            .cloned()
-            .unwrap_or_default();
+        let failure = match status.connection_failures.get(&id) {
+            Some(failure) if !responded => failure.clone(),
+            _ => Default::default(),
+        };
+
         let has_no_quorum = groups.iter().any(|group| group.id == META_GROUP && group.quorum_lost);
         let health = match &node {
             _ if member.state() == State::Removed => "-",
@@ -415,7 +414,7 @@ impl GroupView {
             .collect()
     }
 
-    /// Returns `leader`, `follower`, `learner`, `suspended`, `stalled` or `down` for one of the [holders](Self::holders).
+    /// Returns `leader`, `follower`, `learner`, `suspended`, `stalled` or `down` for a [holder](Self::holders).
     pub fn role(&self, node: u64) -> &'static str {
         if self.suspended.contains(&node) {
             "suspended"
@@ -449,10 +448,11 @@ impl GroupView {
                 .max_by_key(|(_, group)| (group.term, group.applied_index))
         });
         let best = best.map(|(_, group)| (*group).clone()).unwrap_or_default();
+
         let state = |node| replica_state(&best, node, [id, mapped], status);
         let (voter_sets, redundancy) = redundancy(&best, id != mapped, shard, status, state);
         // A leader without a quorum leads nothing, even if it has not noticed yet.
-        let leader = leader.filter(|_| redundancy.has_quorum());
+        let leader = if redundancy.has_quorum() { leader } else { None };
         let factor = status.cluster.as_ref().map_or(0, |cluster| cluster.replication_factor);
         let led = leader.and_then(|(node, _)| shard_status(status, *node, id));
         let replica = |(node, group): &(u64, &GroupStatus)| {
@@ -464,33 +464,46 @@ impl GroupView {
                 },
             )
         };
-        let far_behind = reports.iter().filter(|_| leader.is_some());
-        let far_behind = far_behind
-            .filter_map(|(node, own)| Some((*node, large_lag(&best, *node, own)?)))
-            .collect();
-        let replicas = best.voters.iter().chain(&best.learners).filter(|_| leader.is_some());
-        let own_report = |node: u64| reports.iter().find(|(of, _)| *of == node).map(|(_, own)| *own);
-        let lag = replicas
-            .filter_map(|node| Some((*node, lag(&best, *node, own_report(*node))?)))
-            .collect();
-        let sound = redundancy
-            .live
-            .iter()
-            .copied()
-            .filter(|node| state(*node) == ReplicaState::Sound);
-        // Whatever keeps a group from electing a leader may outlast the next failure. A new child has had no time.
-        let sound = sound.filter(|_| leader.is_some() || id != mapped);
+
+        // Lag is measured against the leader's log, so it is unknown without a leader.
+        let mut far_behind = BTreeMap::new();
+        let mut lags = BTreeMap::new();
+        if leader.is_some() {
+            far_behind = reports
+                .iter()
+                .filter_map(|(node, own)| Some((*node, large_lag(&best, *node, own)?)))
+                .collect();
+            let own_report = |node: u64| reports.iter().find(|(of, _)| *of == node).map(|(_, own)| *own);
+            let replicas = best.voters.iter().chain(&best.learners);
+            lags = replicas
+                .filter_map(|node| Some((*node, lag(&best, *node, own_report(*node))?)))
+                .collect();
+        }
+
+        // Without a leader, no voter counts as reliable: whatever prevents the election may outlast the next failure.
+        // The exception is the child of a recent split, which has had no time to elect a leader.
+        let sound = if leader.is_some() || id != mapped {
+            let live = redundancy.live.iter().copied();
+            live.filter(|node| state(*node) == ReplicaState::Sound).collect()
+        } else {
+            Vec::new()
+        };
         let sets = Vec::from_iter(voter_sets.iter().map(Vec::as_slice));
-        let linked = linked(sound.collect(), status);
+        let linked = linked(sound, status);
         let reliable = Redundancy::of_voters(&sets, |node| linked.contains(&node));
         let holders = best.voters.iter().chain(&best.learners).copied();
         let stalled = holders.filter(|node| state(*node) == ReplicaState::Stalled).collect();
+
         // If no replica describes the shard, the map still does.
-        let unreported = shard.filter(|_| best.voters.is_empty() && id == mapped);
+        let unreported = if best.voters.is_empty() && id == mapped {
+            shard
+        } else {
+            None
+        };
         Self {
             id,
             far_behind,
-            lag,
+            lag: lags,
             kind: if id == META_GROUP { "meta" } else { "shard" },
             first_slot: shard.map_or(best.first_slot, |shard| shard.first_slot),
             end_slot: shard.map_or(best.end_slot, |shard| shard.end_slot),
@@ -540,7 +553,7 @@ fn replica_state(best: &GroupStatus, node: u64, groups: [u64; 2], status: &Clust
 fn linked(mut nodes: Vec<u64>, status: &ClusterStatusResponse) -> Vec<u64> {
     let fails = |from: &u64, to: &u64| {
         let report = status.nodes.get(from).and_then(|reply| reply.node.as_ref());
-        report.is_some_and(|it| it.unreachable_peers.contains(to) || it.relays.contains_key(to))
+        report.is_some_and(|report| report.unreachable_peers.contains(to) || report.relays.contains_key(to))
     };
     loop {
         let broken = |node: &u64| {
@@ -550,9 +563,12 @@ fn linked(mut nodes: Vec<u64>, status: &ClusterStatusResponse) -> Vec<u64> {
                 .count()
         };
         let worst = nodes.iter().copied().filter(|node| broken(node) > 0).max_by_key(broken);
-        let Some(worst) = worst.filter(|_| !planted!(RespondingCountsAsLive)) else {
+        let Some(worst) = worst else {
             return nodes;
         };
+        if planted!(RespondingCountsAsLive) {
+            return nodes;
+        }
         nodes.retain(|node| *node != worst);
     }
 }
@@ -594,7 +610,7 @@ pub fn is_development_server(status: &ClusterStatusResponse) -> bool {
             .any(|node| node.is_development)
 }
 
-/// Returns how many of the leader's entries a replica lacks, if the leader or the replica's `own` report tells.
+/// Returns how many of the leader's entries a replica is missing, if the leader or the replica's `own` report tells.
 fn lag(leader: &GroupStatus, node: u64, own: Option<&GroupStatus>) -> Option<u64> {
     if node == leader.leader {
         return Some(0);

@@ -57,7 +57,10 @@ pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Ve
 }
 
 fn hold(view: &ClusterView, status: &ClusterStatusResponse) -> Option<Finding> {
-    let cluster = status.cluster.as_ref().filter(|_| status.replaced_by.is_none())?;
+    if status.replaced_by.is_some() {
+        return None;
+    }
+    let cluster = status.cluster.as_ref()?;
     if let Some(hold) = cluster.hold {
         let summary = format!(
             "held: an operator stopped all workflows at {}",
@@ -65,14 +68,18 @@ fn hold(view: &ClusterView, status: &ClusterStatusResponse) -> Option<Finding> {
         );
         return Some(match hold.is_read_only {
             true => kinds::HELD.found(format!(
-                "{summary}, and made the cluster read-only for a move. Finish that at the other site, with \
-                 `bristlecone standby promote --switchover` or a restore, or call it off here with `bristlecone \
-                 cluster resume --force`"
+                "{summary}, and made the cluster read-only for a move. Finish the move at the other site, with \
+                 `bristlecone standby promote --switchover` or a restore, or cancel it here with `bristlecone cluster \
+                 resume --force`"
             )),
             false => kinds::HELD.found(summary).command("cluster resume"),
         });
     }
-    let time = &view.restored_from.as_ref().filter(|_| view.held)?.time;
+
+    if !view.held {
+        return None;
+    }
+    let time = &view.restored_from.as_ref()?.time;
     let restore = cluster.restore.as_ref()?;
     let summary = format!("held: the cluster was restored to {time}, and runs no workflows until");
     Some(match restore.is_clone {

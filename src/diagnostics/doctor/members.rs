@@ -1,8 +1,8 @@
 //! Gathers the measurements and details of members, for `bristlecone doctor`.
 //!
 //! # Contract
-//! Only the local copy of the metadata is used, so no quorum is needed. All members are asked at once, and one that is
-//! down, hangs or is too old does not affect the results of the others.
+//! Only the local copy of the metadata is used, so no quorum is needed. All members are asked concurrently, so a member
+//! that is down or hangs does not affect the results of the others.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,12 +39,6 @@ pub struct Diagnoser {
     clock: Arc<dyn Clock>,
 }
 
-/// Why a member sent no result.
-enum Missing {
-    Silent(String),
-    Unsupported,
-}
-
 impl Diagnoser {
     /// Creates the service of node `me`.
     pub fn new(me: u64, router: Router, inspector: Arc<Inspector>, clocks: Arc<Clocks>, clock: Arc<dyn Clock>) -> Self {
@@ -61,26 +55,17 @@ impl Diagnoser {
     pub async fn measure_all(&self, deadline: Instant) -> DiagnoseResponse {
         let deadline = deadline.min(Instant::now() + MEASURE_TIMEOUT);
         let Responses { by_node, silent } = ask_members(self.members(), |node| self.measure(node, deadline)).await;
-        let mut response = DiagnoseResponse {
+        DiagnoseResponse {
             nodes: by_node,
-            ..DiagnoseResponse::default()
-        };
-        for (node, missing) in silent {
-            match missing {
-                Missing::Silent(reason) => {
-                    response.silent.push(node);
-                    response.silence_reasons.insert(node, reason);
-                }
-                Missing::Unsupported => response.unsupported.push(node),
-            }
+            silent: silent.keys().copied().collect(),
+            silence_reasons: silent,
         }
-        response
     }
 
     /// Returns a member's metrics and recent warnings.
     ///
     /// # Errors
-    /// `NOT_FOUND` for a node that is no member, `UNIMPLEMENTED` if its version is too old, or else `UNAVAILABLE`.
+    /// `NOT_FOUND` for a node that is not a member, or `UNAVAILABLE` if the node does not respond.
     pub async fn details_of(&self, node: u64, deadline: Instant) -> Result<Details> {
         if node == self.me {
             return Ok(self.local_details().await);
@@ -88,18 +73,19 @@ impl Diagnoser {
         if !self.members().contains(&node) {
             return Err(reply::not_found(format!("the cluster has no node {node}")));
         }
-        match self.ask(node, request::Kind::Collect(Collect {}), deadline).await {
-            Ok(response::Kind::Details(details)) => Ok(details),
-            Err(Missing::Unsupported) => Err(reply::plain(
-                reply::code::UNIMPLEMENTED,
-                format!("the version of node {node} has no diagnostics"),
-            )),
-            Ok(_) | Err(Missing::Silent(_)) => Err(unavailable(&format!("node {node} does not respond"))),
+        match self
+            .router
+            .peers()
+            .ask(node, request::Kind::Collect(Collect {}), deadline)
+            .await
+        {
+            Ok(Some(response::Kind::Details(details))) => Ok(details),
+            _ => Err(unavailable(&format!("node {node} does not respond"))),
         }
     }
 
     /// Measures this node, and its connections to the others.
-    pub(crate) async fn local_measurements(&self) -> Measurements {
+    pub async fn local_measurements(&self) -> Measurements {
         let others: Vec<u64> = self.members().into_iter().filter(|node| *node != self.me).collect();
         let pings = ask_members(others.clone(), |node| self.ping(node));
         let (mut measured, pings) = join(self.inspector.measure(), pings).await;
@@ -115,7 +101,8 @@ impl Diagnoser {
         }
     }
 
-    pub(crate) async fn local_details(&self) -> Details {
+    /// Returns this node's metrics and recent warnings.
+    pub async fn local_details(&self) -> Details {
         self.inspector.collect().await
     }
 
@@ -123,29 +110,20 @@ impl Diagnoser {
         self.router.meta().present_nodes().collect()
     }
 
-    async fn measure(&self, node: u64, deadline: Instant) -> std::result::Result<Measurements, Missing> {
+    async fn measure(&self, node: u64, deadline: Instant) -> std::result::Result<Measurements, String> {
         if node == self.me {
             return timeout_at(deadline, self.local_measurements())
                 .await
-                .map_err(|_| Missing::Silent("timed out".to_string()));
+                .map_err(|_| "timed out".to_string());
         }
-        match self.ask(node, request::Kind::Measure(Measure {}), deadline).await? {
-            response::Kind::Measurements(measurements) => Ok(*measurements),
-            other => Err(Missing::Silent(reason_of(Ok(Some(other))))),
-        }
-    }
-
-    async fn ask(
-        &self,
-        node: u64,
-        kind: request::Kind,
-        deadline: Instant,
-    ) -> std::result::Result<response::Kind, Missing> {
-        match self.router.peers().ask(node, kind, deadline).await {
-            Ok(Some(response)) => Ok(response),
-            // A refused handshake causes the same error as an unknown request, but it also fails a ping.
-            Err(PeerError::Refused(_)) if self.ping(node).await.is_ok() => Err(Missing::Unsupported),
-            other => Err(Missing::Silent(reason_of(other))),
+        match self
+            .router
+            .peers()
+            .ask(node, request::Kind::Measure(Measure {}), deadline)
+            .await
+        {
+            Ok(Some(response::Kind::Measurements(measurements))) => Ok(*measurements),
+            other => Err(reason_of(other)),
         }
     }
 

@@ -1,11 +1,11 @@
 //! Measures a node and its machine for `bristlecone doctor`, and keeps the node's recent warnings.
 //!
 //! # Contract
-//! This module only measures. The client compares the results with its thresholds, so one version judges all nodes.
-//! Nothing runs until it is asked for, except the recording of warnings.
+//! This module only measures. The CLI compares the results with its thresholds, so nodes of different versions are
+//! judged by the same rules. Nothing runs until it is asked for, except the recording of warnings.
 //!
 //! The results end up in support bundles. So text is included only if it is on an allow-list, and is otherwise replaced
-//! by [`OMITTED`]. Nothing is found by searching for patterns that look secret.
+//! by [`OMITTED`]. Redaction never relies on searching for patterns that look secret.
 
 mod disk;
 mod labels;
@@ -18,10 +18,10 @@ pub use members::Diagnoser;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::listen::FileBudget;
 use bristlecone_base::platform;
 use bristlecone_base::tls::{CertificateInfo, ServerTls};
+use bristlecone_config::DynamicConfig;
 use bristlecone_proto::diagnostics::certificate::Purpose;
 use bristlecone_proto::diagnostics::{Certificate, Details, Measurements, Memory, OpenFiles, Protection, Setting};
 use bristlecone_runtime::Tasks;

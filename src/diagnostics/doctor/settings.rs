@@ -1,6 +1,6 @@
-//! Describes settings so that nodes can be compared, without showing a value that may hold a secret.
+//! Describes settings so that `doctor` can compare them between nodes, without showing a value that may hold a secret.
 
-use bristlecone_base::config::{DynamicConfig, Override};
+use bristlecone_config::{DynamicConfig, Override};
 use bristlecone_proto::diagnostics::Setting;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -96,7 +96,7 @@ fn is_plain(value: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_base::config::Settings;
+    use bristlecone_config::Settings;
 
     use super::*;
 
@@ -106,7 +106,8 @@ mod tests {
         let text = r#"
 limit.maxIDLength: [{value: 300}]
 frontend.enableSchedules: [{value: false, constraints: {namespace: shop}}]
-matching.longPollExpirationInterval: [{value: 1500ms, constraints: {namespace: a, taskQueueName: q, taskType: Activity}}]
+matching.longPollExpirationInterval:
+  [{value: 1500ms, constraints: {namespace: a, taskQueueName: q, taskType: Activity}}]
 component.callbacks.request.timeout: [{value: 3s, constraints: {destination: "https://u:canary@host/canary?canary"}}]
 component.nexusoperations.callback.endpoint.template: [{value: "https://host/canary?key=canary"}]
 frontend.httpAllowedHosts: [{value: [canary]}]

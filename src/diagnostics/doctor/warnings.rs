@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! A record has only text from our own source code, numbers, and the fields on an allow-list. A message is cut at its
-//! first placeholder. `cluster-tests/tidy` checks that no message of ours begins with one. The messages of
+//! first placeholder. `cluster-tests/tidy` checks that no message of ours begins with a placeholder. The messages of
 //! libraries are left out, because that check does not cover them.
 
 use std::collections::VecDeque;
@@ -89,11 +89,10 @@ impl Ring {
                 .filter(|(_, known)| known.source == record.source)
         };
         let equal = of_source().find(|(_, known)| known.fields == record.fields);
-        let absorbed = equal.or_else(|| {
-            of_source()
-                .next()
-                .filter(|_| of_source().count() >= RECORDS_PER_SOURCE_MAX)
-        });
+        let absorbed = match equal {
+            None if of_source().count() >= RECORDS_PER_SOURCE_MAX => of_source().next(),
+            equal => equal,
+        };
         match absorbed.map(|(index, _)| index) {
             Some(index) => record.count += self.0.remove(index).map_or(0, |known| known.count),
             None if self.0.len() == RECORDS_MAX => drop(self.0.pop_front()),
@@ -116,9 +115,9 @@ impl Fields<'_> {
 
     fn insert_text(&mut self, field: &Field, text: impl fmt::Display) {
         if SHOWN.contains(&field.name()) {
-            self.insert(field, text)
+            self.insert(field, text);
         } else {
-            self.insert(field, OMITTED)
+            self.insert(field, OMITTED);
         }
     }
 }

@@ -1,5 +1,8 @@
 //! Compares the rows of a group's replicas, and tells those in the minority to repair themselves.
 //!
+//! `cluster verify` and each node's periodic checks use this. The replicas hash their rows a few megabytes at a time,
+//! and only the hashes are sent.
+//!
 //! # Contract
 //! - Any node can run a comparison, and the leader's rows have no special weight.
 //! - Only hashes taken at the same log index are compared. A replica that is down or lagging is reported as skipped,
@@ -7,8 +10,8 @@
 //! - A difference counts only if it is found twice in a row, so a transient fault while hashing raises no alarm.
 //! - A replica is repaired only if at least two others agree, among them a majority of the group's voters. Any other
 //!   difference is a *dispute*, which is only reported.
-//! - A comparison fails if the shard has split since the map that it began with, because it would miss the rows that
-//!   moved to the child shard.
+//! - A comparison fails if the shard has split since the comparison began, because it would miss the rows that moved to
+//!   the child shard.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -109,18 +112,17 @@ impl ClusterControl {
     }
 
     /// Serves a request for a hash of this node's rows.
-    pub(crate) async fn serve_hash_rows(&self, request: HashRows) -> response::Kind {
+    pub async fn serve_hash_rows(&self, request: HashRows) -> response::Kind {
         self.hash_rows(request)
             .await
             .map_or_else(response::Kind::Failed, response::Kind::RowHash)
     }
 
     /// Serves the report that one of this node's replicas is in the minority.
-    pub(crate) fn serve_repair_replica(&self, request: RepairReplica) -> response::Kind {
+    pub fn serve_repair_replica(&self, request: RepairReplica) -> response::Kind {
         let repair = &self.health.repair;
-        if let Some(divergence) = request
-            .divergence
-            .filter(|_| request.incarnation == repair.incarnation())
+        if request.incarnation == repair.incarnation()
+            && let Some(divergence) = request.divergence
         {
             repair.report_divergence(divergence);
         }
@@ -185,7 +187,7 @@ impl Comparison<'_> {
     /// Returns the shard's generation in the map if a step has failed because a replica is beyond it. Another
     /// comparison can continue from the report's `next`, once the map has the split.
     pub fn overtaken_generation(&self) -> Option<u64> {
-        self.generation.filter(|_| self.is_overtaken)
+        if self.is_overtaken { self.generation } else { None }
     }
 
     /// Returns the results of all steps so far.
@@ -250,7 +252,8 @@ impl Comparison<'_> {
                 .generation
                 .is_some_and(|known| replies.values().any(|reply| reply.generation > known))
             {
-                (self.is_overtaken, self.report.next) = (true, self.rest.start.clone());
+                self.is_overtaken = true;
+                self.report.next = self.rest.start.clone();
                 return Err(unavailable(&format!("{name} has split during the comparison; retry")));
             }
             if replies
@@ -275,7 +278,8 @@ impl Comparison<'_> {
 
     /// Asks each replica for a hash at `index`, and skips those that do not respond.
     async fn ask_all(&mut self, index: u64) -> BTreeMap<u64, RowHash> {
-        let (control, KeyRange { start, end }) = (self.control, self.rest.clone());
+        let control = self.control;
+        let KeyRange { start, end } = self.rest.clone();
         let request = HashRows {
             group_id: self.group_id,
             index,
@@ -333,7 +337,7 @@ impl Comparison<'_> {
                     .await,
             );
         }
-        // Last, because this node stops at once.
+        // Last, because this node stops immediately.
         if nodes.contains(&me) {
             control.serve_repair_replica(request(me));
         }

@@ -1,4 +1,5 @@
-//! Collects the status of all members, and derives from it the state that placement plans with.
+//! Collects the status reports of all members, and derives the facts that placement needs: which nodes are live or
+//! full, and each shard's leader, voters, size and load. The reconciler and the admin service use them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,9 +1,12 @@
-//! Sends a broker's claims to the shards' leaders, and decides those that arrive at this node.
+//! Sends and serves *claims*. When a broker has matched a task with a poll, it sends a claim to the leader of the
+//! task's shard, which decides whether the task starts.
 //!
 //! # Contract
-//! The claims for one node that arise before their sender task runs share a request. No timer is involved, and a
-//! request never waits for an earlier one. Each claim is decided on its own. The response has all outcomes, and those
-//! that are known sooner are also sent ahead as notices, so a stuck shard keeps only its own polls waiting.
+//! Claims for the same node are batched: a request contains all claims that were made before its sender task ran. There
+//! is no batching delay, and a request never waits for an earlier request.
+//!
+//! Each claim is decided independently. The response contains all outcomes. Outcomes that are known earlier are also
+//! sent ahead as notices, so a stuck shard delays only the polls that were matched with its own tasks.
 
 use std::collections::BTreeMap;
 use std::iter;
@@ -322,7 +325,8 @@ mod tests {
             tasks,
             ..Offer::default()
         };
-        let (mut brokers, now) = (queues.inner.brokers.write(), Instant::now());
+        let mut brokers = queues.inner.brokers.write();
+        let now = Instant::now();
         brokers.make_room_for_poll(&register, now);
         brokers.add_poll(register, now, 0);
         brokers.add_offer(1, offer, now).0.pop().expect("a match")
@@ -347,7 +351,7 @@ mod tests {
                 .expect("a claim")
                 .1
                 .send(outcome)
-                .expect("awaited")
+                .expect("awaited");
         };
         decide_last(Outcome::Stale);
         assert!(timeout(WAIT, &mut served).await.is_err());

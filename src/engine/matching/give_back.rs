@@ -1,8 +1,9 @@
-//! Gives back the tasks that were started but reached no worker.
+//! Returns a task to its queue if it was started but did not reach a worker, so that it need not time out first.
 //!
 //! # Contract
-//! Only a poll's node knows whether the poll got its task. So when a connection fails, the sender asks that node about
-//! its recent workflow tasks. If the node has failed too, their soft starts are undone, although workers may have them.
+//! Only the node on which a poll waits knows whether the poll received its task. So when a connection fails, the sender
+//! asks that node about the workflow tasks that it recently sent there. If that node has failed too, the sender undoes
+//! the soft starts of those tasks, even though workers may have received them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -52,8 +53,9 @@ impl Queues {
     pub(super) fn give_back(&self, shard_node: u64, undelivered: Box<Undelivered>) {
         // A query or Nexus task (it has no `undo`) must go back to the node that delivered it, because it exists only
         // in that node's memory.
-        let sender = self.inner.undo_sender.get().filter(|_| undelivered.undo.is_some());
-        if let Some(sender) = sender {
+        if undelivered.undo.is_some()
+            && let Some(sender) = self.inner.undo_sender.get()
+        {
             if self.inner.undos.count() < UNDOS_MAX
                 && let Ok(permit) = sender.try_reserve()
             {

@@ -1,15 +1,16 @@
 //! Counts the runs that hold the permits of a namespace's workflow limits, and decides whether another may begin.
 //!
 //! # Contract
-//! One limiter serves all of a namespace's workflow limits, so a run takes its permits together or not at all. Up to
-//! four limits apply to it: those of all types and of its own type, each in total and for its fairness key.
+//! Up to four limits apply to a run: the limit on all workflow types and the limit on its own type, each both in total
+//! and for its fairness key. One limiter serves all of them, so a run gets either all of its permits or none.
 //!
-//! A parent may wait for its children, so a child must never wait for an ancestor's permit. The broker does not know
-//! who descends from whom. Instead, a holder that has started children does not count against the runs that have more
-//! ancestors than it has. So the deepest waiting run waits only for runs that depend on no waiting run.
+//! A parent may wait for its children, so a child that waited for an ancestor's permit could deadlock. The broker does
+//! not know which runs are related, only each run's *depth*, which is its number of ancestors. So a permit holder that
+//! has started children is not counted against any deeper run. As a result, the deepest waiting run waits only for runs
+//! that do not depend on a waiting run.
 //!
-//! Where tickets and reports have an activity's fairness key, they have a run's *class*: its type, its key, and its
-//! depth if it is a parent.
+//! Workflow limits reuse the tickets and reports of activity limits (`limiter.rs`). In place of a fairness key, these
+//! carry the run's *class*: its type, its fairness key and, if it is a parent, its depth.
 
 use std::collections::BTreeMap;
 
@@ -101,7 +102,7 @@ impl Holders {
         let of_type = |name| limits.workflow_types.get(name);
         let mut covering = types_of(lane.workflow_type)
             .filter_map(of_type)
-            .filter(|it| start_queue::covers(it, key));
+            .filter(|limit| start_queue::covers(limit, key));
         !self.is_at_key_limit(limits, lane, key)
             && covering.all(|limit| !limit.is_counting && self.total(ALL_TYPES, lane.depth) < RUNNING_MAX)
     }
@@ -151,7 +152,7 @@ impl Holders {
         self.by_type
             .get(workflow_type)
             .and_then(|counts| counts.by_key.get(key))
-            .map_or(0, |it| it.against(depth))
+            .map_or(0, |holders| holders.against(depth))
     }
 }
 

@@ -1,26 +1,29 @@
 //! Enforces the concurrency limit of one task queue, or the workflow limits of one namespace, at its broker.
 //!
 //! # Contract
-//! The truth is in the shards: one permit row per running attempt. A broker's *limiter* is an upper bound on those
-//! rows. It adds the counts that each shard last reported to the *tickets* that no report has accounted for yet. A
-//! shard starts an attempt only for a ticket, and the limiter issues one only while its bound is below the limit.
+//! The shards hold the authoritative count: they store one permit row for each running attempt. A broker's *limiter*
+//! maintains an upper bound on the number of those rows. A shard starts an attempt only if the claim has a *ticket*,
+//! and the limiter issues a ticket only while its bound is below the limit. The bound is the sum of the counts that the
+//! shards last reported, plus the tickets that no report has included yet.
 //!
-//! Two nodes may both consider themselves the broker, so a limiter has a *ballot*, and issues nothing until **every**
-//! shard has committed that ballot and reported its counts. A shard never returns to a lower ballot, so by then no
-//! earlier broker can start anything. Clocks only suggest ballots; safety does not depend on them.
+//! Two nodes may both consider themselves the broker. So each limiter has a *ballot*, which works like a Raft term, and
+//! issues no ticket until **every** shard has committed that ballot and reported its counts. A shard never returns to a
+//! lower ballot, so by then no earlier broker can start anything. A new ballot is derived from the clock, but safety
+//! does not depend on the clock.
 //!
-//! "Every shard" is not taken from the shard map, which may be stale. Reports name their slots, and the counts in use
-//! must cover each slot exactly once. A new shard has a copy of its parent's ballot, and accepts no ticket until it is
-//! counted, so the parent's counts from before the split remain an upper bound for both.
+//! The limiter does not use the shard map to decide whether every shard has reported, because the map may be stale.
+//! Instead, each report names its slots, and the reports must cover each slot exactly once. After a split, the new
+//! shard inherits its parent's ballot and accepts no ticket until it has been counted. The parent's counts from before
+//! the split therefore remain an upper bound for both shards.
 //!
 //! | Event | Consequence |
 //! | --- | --- |
 //! | A claim's outcome is unknown | Its ticket keeps counting. A *recount* of the shard includes it or voids it |
 //! | A report is lost | The next one reveals the gap, and causes a recount. Shards report at least every ten seconds |
-//! | A shard has a new leader | It says so, and refuses tickets until a recount |
-//! | A shard splits | Both halves say so. No ticket is issued between the count of one and that of the other |
-//! | A shard is silent | It keeps its permits, and gets no more tickets once one has failed. The other shards go on |
-//! | A shard reports a higher ballot | The limiter starts over with a still higher one, after a pause |
+//! | A shard has a new leader | The shard reports this, and refuses tickets until a recount |
+//! | A shard splits | Both halves report this. Once one half is counted, no ticket is issued until the other is too |
+//! | A shard is silent | Its permits still count. After one failed ticket it gets no more, but other shards do |
+//! | A shard reports a higher ballot | After a pause, the limiter starts over with an even higher ballot |
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -285,8 +288,8 @@ impl Limiter {
         }
     }
 
-    /// Begins a recount of a shard, unless one is in progress. That one covers all tickets, because none is issued for
-    /// the shard in the meantime.
+    /// Begins a recount of a shard, unless a recount is already in progress. A recount in progress covers all tickets,
+    /// because no ticket is issued for the shard until it ends.
     pub fn recount(&mut self, group_id: u64) {
         if let Some(shard) = self
             .shards
@@ -305,9 +308,10 @@ impl Limiter {
         for (id, shard) in self
             .shards
             .iter_mut()
-            .filter(|(_, it)| it.awaits_floor.is_some() && it.ask_at <= now)
+            .filter(|(_, shard)| shard.awaits_floor.is_some() && shard.ask_at <= now)
         {
-            (shard.ask_at, shard.pause) = (now + shard.pause, COUNT_PAUSE_MAX.min(2 * shard.pause));
+            shard.ask_at = now + shard.pause;
+            shard.pause = COUNT_PAUSE_MAX.min(2 * shard.pause);
             group_ids.push(*id);
         }
         let mut known_group_ids = Vec::new();
@@ -357,7 +361,11 @@ impl Limiter {
             *self = Self::new(Arc::clone(&self.limit), ballot, &groups, now + TAKEOVER_PAUSE);
             return;
         }
-        let Some(shard) = self.shards.get(&group_id).filter(|_| owner.ballot == Some(self.ballot)) else {
+        if owner.ballot != Some(self.ballot) {
+            return;
+        }
+
+        let Some(shard) = self.shards.get(&group_id) else {
             return;
         };
         let (floor, sequence) = shard.stream.unwrap_or_default();
@@ -448,8 +456,10 @@ impl Limiter {
             }
         }
         // A shard that is being recounted may be silent, and reports its flows again anyway.
-        for flow in report.spilled.into_iter().filter(|_| shard.awaits_floor.is_none()) {
-            self.spilled.on_report(report.group_id, flow);
+        if shard.awaits_floor.is_none() {
+            for flow in report.spilled {
+                self.spilled.on_report(report.group_id, flow);
+            }
         }
         for number in report.tickets {
             self.close_ticket(number);

@@ -94,14 +94,18 @@ impl Queues {
             term: self.inner.clock.wall().unsigned_abs(),
             node_id: self.inner.me,
         };
+
         let mut mine = Vec::new();
         // A held cluster sends nothing.
-        for (namespace_id, name, _) in view.concurrency_limits().iter().filter(|_| !view.is_held()) {
-            let queue = LimitedQueue::new(namespace_id, name);
-            if self.broker_of(&queue.key()) == self.inner.me {
-                mine.push(queue);
+        if !view.is_held() {
+            for (namespace_id, name, _) in view.concurrency_limits().iter() {
+                let queue = LimitedQueue::new(namespace_id, name);
+                if self.broker_of(&queue.key()) == self.inner.me {
+                    mine.push(queue);
+                }
             }
         }
+
         let groups: Vec<u64> = view.shards().map(|shard| shard.group_id).collect();
         let work = self.inner.brokers.write().maintain_limiters(
             view.concurrency_limits(),

@@ -1,9 +1,9 @@
-//! Builds a page of a namespace's task queues from sources that each know a part, in any order.
+//! Builds one page of a namespace's task queues by merging partial lists from shards and brokers, in any order.
 //!
 //! # Contract
-//! A listing keeps only the first queues of its selection, so its memory does not depend on how many there are. Once it
-//! has dropped a queue, or a source has more than it returned, the page ends before the first queue that may be
-//! incomplete.
+//! A listing keeps only the queues that sort first, so its memory does not grow with the number of queues. If it has
+//! dropped a queue, or a source returned only some of its queues, the page ends before the first queue whose data may
+//! be incomplete.
 
 use std::collections::BTreeMap;
 
@@ -221,7 +221,7 @@ mod tests {
             let counts = merged
                 .queues
                 .iter()
-                .map(|it| (it.name.as_str(), it.versions[""].backlog_count));
+                .map(|queue| (queue.name.as_str(), queue.versions[""].backlog_count));
             assert_eq!(
                 (counts.collect::<Vec<_>>(), merged.has_more),
                 (vec![("a", 1), ("b", 2)], true)

@@ -22,7 +22,7 @@ pub trait LocalShards: Debug + Send + Sync {
     /// Asks every shard to offer all its backlogs again, because the brokers may have changed.
     fn reoffer(&self);
 
-    /// Asks one or all of the shards that this node leads to offer a queue again, because its broker lacks tasks.
+    /// Asks one or all of the shards that this node leads to offer a queue again, because its broker is missing tasks.
     fn reoffer_queue(&self, queue: &QueueKey, group_id: Option<u64>);
 
     /// Passes a broker's request to count running attempts to those of its shards that this node leads.

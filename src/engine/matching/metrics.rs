@@ -105,7 +105,11 @@ impl ClaimTimer {
     /// Returns `None` for the claim of a query or of a run in a start queue, and if metrics are not enabled.
     pub fn start(claim: &Claim) -> Option<Self> {
         let is_task = claim.task.as_ref().is_some_and(|task| task.query_id == 0);
-        let queue = claim.queue.as_ref().filter(|_| is_task && prometheus::is_enabled())?;
+        if !is_task || !prometheus::is_enabled() {
+            return None;
+        }
+
+        let queue = claim.queue.as_ref()?;
         let operation = match queue.kind() {
             TaskKind::StartQueue => return None,
             TaskKind::Activity => ("RecordActivityTaskStarted", "HistoryClientRecordActivityTaskStarted"),

@@ -28,6 +28,8 @@ mod rendezvous;
 mod scaling;
 mod spilled;
 mod stop;
+#[cfg(test)]
+mod tests;
 mod workers;
 
 use std::collections::HashMap;
@@ -40,6 +42,7 @@ use bristlecone_proto::node::{
     QueueKey, QueuePage, QueueSelection, QueuesEvicted, Subscribe, deliver, notice,
 };
 use bristlecone_proto::time::nanos;
+use bristlecone_proto::{MissingField, Required};
 use bristlecone_runtime::planted;
 use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_runtime::{Clock, Tasks, interval};
@@ -342,18 +345,25 @@ impl Queues {
 
     /// Handles a task queue notice from node `from`.
     pub fn notice(&self, from: u64, kind: notice::Kind) {
+        if let Err(error) = check_required_fields(&kind) {
+            tracing::warn!(peer = from, %error, "ignored a corrupt task queue message");
+            return;
+        }
+
         match kind {
             notice::Kind::PollRegister(register) => self.handle_registration(register),
             notice::Kind::PollCancel(cancel) => self.handle_cancel(from, cancel),
             notice::Kind::Offer(offer) => self.handle_offer(from, offer),
-            notice::Kind::OfferWithdrawn(offer) => self.inner.brokers.read().withdraw_offer(&offer),
+            notice::Kind::OfferCancel(offer) => self.inner.brokers.read().cancel_offer(&offer),
             notice::Kind::Deliver(delivery) => self.handle_delivery(from, delivery),
             notice::Kind::Undelivered(undelivered) => self.undelivered(undelivered),
             notice::Kind::ClaimResult(result) => self.inner.shards.claim_result(result),
             notice::Kind::ClaimOutcomes(outcomes) => self.handle_outcomes(&outcomes),
             notice::Kind::PollRejected(rejected) => self.inner.polls.reject(&rejected.poll_ids),
             notice::Kind::Subscribe(Subscribe { queue, group_id }) => {
-                self.reoffer_queue(&queue.unwrap_or_default(), group_id);
+                if let Some(queue) = queue {
+                    self.reoffer_queue(&queue, group_id);
+                }
             }
             notice::Kind::QueuesEvicted(evicted) => {
                 let polled = self
@@ -369,16 +379,19 @@ impl Queues {
             notice::Kind::Spill(request) => self.inner.shards.spill(request),
             notice::Kind::PermitReport(report) => self.handle_permit_report(report),
             notice::Kind::WorkerHeartbeats(_)
-            | notice::Kind::Clock(_)
+            | notice::Kind::Heartbeat(_)
             | notice::Kind::Usage(_)
             | notice::Kind::Runs(_) => {}
         }
     }
 
     /// Returns the pollers and backlog of a queue that this node brokers.
-    pub fn describe(&self, request: DescribeQueue) -> QueueDescription {
+    ///
+    /// # Errors
+    /// Fails if the request names no queue.
+    pub fn describe(&self, request: DescribeQueue) -> Result<QueueDescription, MissingField> {
         const NANOS_PER_MS: u64 = 1_000_000;
-        let queue = request.queue.unwrap_or_default();
+        let queue = request.queue.required("DescribeQueue.queue")?;
         let wall = self.inner.clock.wall();
         if let Some(poll) = request.announced {
             self.handle_announcement(&PollRegister {
@@ -387,6 +400,7 @@ impl Queues {
                 left_ms: 0,
             });
         }
+
         let brokers = self.inner.brokers.read();
         let mut described = brokers.describe_version(&queue, request.version.as_ref(), Instant::now(), wall);
         described.is_reassigning = brokers.is_reassigning(Instant::now());
@@ -396,7 +410,7 @@ impl Queues {
                 .pollers
                 .retain(|poller| poller.last_access_time.as_ref().is_some_and(|at| nanos(at) >= oldest));
         }
-        described
+        Ok(described)
     }
 
     /// Lists the pollers that this node has seen as a broker, and the Nexus tasks that wait on it.
@@ -655,6 +669,28 @@ impl Queues {
     }
 }
 
+/// Checks the required fields of a notice when it arrives.
+fn check_required_fields(kind: &notice::Kind) -> Result<(), MissingField> {
+    match kind {
+        notice::Kind::Subscribe(subscribe) => {
+            subscribe.queue.as_ref().required("Subscribe.queue")?;
+        }
+        notice::Kind::Offer(offer) => {
+            for level in &offer.version_backlogs {
+                level.backlog.required("VersionBacklog.backlog")?;
+            }
+        }
+        notice::Kind::PermitReport(report) => {
+            report.queue.as_ref().required("PermitReport.queue")?;
+            for spilled in &report.spilled {
+                spilled.flow.as_ref().required("SpilledFlow.flow")?;
+            }
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
 /// Builds the request for a queue's offers, from one shard or from all.
 fn subscription(queue: QueueKey, group_id: Option<u64>) -> notice::Kind {
     notice::Kind::Subscribe(Subscribe {
@@ -665,153 +701,4 @@ fn subscription(queue: QueueKey, group_id: Option<u64>) -> notice::Kind {
 
 fn notice(kind: notice::Kind) -> Notice {
     Notice { kind: Some(kind) }
-}
-
-#[cfg(test)]
-mod tests {
-    use bristlecone_proto::entity::Poll;
-    use bristlecone_runtime::SystemClock;
-    use bristlecone_transport::{Identity, Policy, TcpNetwork};
-
-    use super::*;
-
-    #[derive(Debug)]
-    struct Alone;
-
-    impl Policy for Alone {
-        fn identity(&self) -> Identity {
-            Identity {
-                cluster_id: "c".into(),
-                node_id: 1,
-                incarnation: 1,
-                boot: 1,
-            }
-        }
-
-        fn is_removed(&self, _: u64) -> bool {
-            false
-        }
-
-        fn expected_here(&self, _: u64, _: &str) {}
-    }
-
-    pub(super) fn queues() -> (Queues, QueueKey) {
-        queues_with(Arc::default())
-    }
-
-    pub(super) fn queues_with(shards: Arc<local_shards::FakeShards>) -> (Queues, QueueKey) {
-        let tasks = Tasks::single_threaded();
-        let peers = Peers::new(Arc::new(TcpNetwork), Arc::new(Alone), tasks.clone());
-        let key = QueueKey {
-            namespace_id: "n".into(),
-            name: "q".into(),
-            kind: 1,
-        };
-        (
-            Queues::new(1, peers, shards, tasks, Arc::new(SystemClock), CacheShare::default()),
-            key,
-        )
-    }
-
-    #[tokio::test]
-    async fn a_registration_that_arrives_after_its_workers_shutdown_does_not_list_the_worker() {
-        let (queues, key) = queues();
-        queues.worker_gone(&key, "gone");
-        queues.forget_poller(&key, "gone");
-        for (poll_id, name) in [(1, "gone"), (2, "alive")] {
-            let poll = Poll {
-                node_id: 2,
-                poll_id,
-                identity: name.into(),
-                worker_instance_key: name.into(),
-                ..Poll::default()
-            };
-            let register = PollRegister {
-                queue: Some(key.clone()),
-                poll: Some(poll),
-                left_ms: 60_000,
-            };
-            queues.notice(2, notice::Kind::PollRegister(register));
-        }
-        let request = DescribeQueue {
-            queue: Some(key),
-            ..DescribeQueue::default()
-        };
-        let listed: Vec<String> = queues
-            .describe(request)
-            .pollers
-            .into_iter()
-            .map(|poller| poller.identity)
-            .collect();
-        assert_eq!(listed, ["alive"]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_delivery_without_a_task_ends_its_poll() {
-        let (queues, key) = queues();
-        let begun = Instant::now();
-        let parked = queues.park(key, Poll::default(), begun + REFRESH_INTERVAL);
-        let withdrawal = Deliver {
-            poll_id: queues.polls().ids()[0],
-            ..Deliver::default()
-        };
-        queues.notice(2, notice::Kind::Deliver(Box::new(withdrawal)));
-        assert!(matches!(parked.wait().await, Ok(None)));
-        assert_eq!(begun.elapsed(), Duration::ZERO);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_poll_that_arrives_after_the_withdrawal_is_not_registered_and_ends_after_a_pause() {
-        let (queues, key) = queues();
-        queues.withdraw().await;
-        let began = Instant::now();
-        let poll = Poll {
-            identity: "late".into(),
-            ..Poll::default()
-        };
-        let parked = queues.park(key.clone(), poll, began + REFRESH_INTERVAL);
-        let request = DescribeQueue {
-            queue: Some(key.clone()),
-            ..DescribeQueue::default()
-        };
-        assert!(queues.describe(request).pollers.is_empty());
-        assert!(parked.wait().await.expect("not an error").is_none());
-        assert!((Duration::from_millis(100)..Duration::from_secs(1)).contains(&began.elapsed()));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_check_undoes_only_the_deliveries_that_certainly_reached_no_poll() {
-        let (queues, key) = queues();
-        let mut undos = queues.undos();
-        let [served, waiting] =
-            [(); 2].map(|()| queues.park(key.clone(), Poll::default(), Instant::now() + REFRESH_INTERVAL));
-        let ids = queues.polls().ids();
-        let sent = |poll_id| Deliver {
-            poll_id,
-            query_id: poll_id,
-            undo: Some(Default::default()),
-            ..Deliver::default()
-        };
-        let task = Some(deliver::Task::Workflow(Box::default()));
-        queues.notice(2, notice::Kind::Deliver(Box::new(Deliver { task, ..sent(ids[0]) })));
-        let of_earlier_process = ids[0] - 1;
-        queues.serve_delivery_check(2, [of_earlier_process, ids[0], ids[1]].map(sent).into());
-        assert_eq!(undos.try_recv().expect("an undo").undelivered.query_id, ids[1]);
-        assert!(undos.is_empty() && !waiting.waits());
-        assert!(matches!(served.wait().await, Ok(Some(_))));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_poll_that_the_broker_rejects_fails() {
-        let (queues, key) = queues();
-        let parked = queues.park(key.clone(), Poll::default(), Instant::now() + REFRESH_INTERVAL);
-        queues.notice(
-            2,
-            notice::Kind::PollRejected(PollCancel {
-                queue: Some(key),
-                poll_ids: queues.polls().ids(),
-            }),
-        );
-        assert!(parked.wait().await.is_err());
-    }
 }

@@ -42,7 +42,7 @@ pub struct NexusTask {
     pub operation_deadline: Option<Instant>,
 }
 
-/// A task that waits for its result. Dropping it withdraws the task.
+/// A task that waits for its result. Dropping it cancels the task.
 #[derive(Debug)]
 pub struct PendingNexusTask {
     queues: Queues,
@@ -201,15 +201,15 @@ impl Queues {
     fn remove_nexus_task(&self, id: u64) -> Option<oneshot::Sender<Outcome>> {
         let waiting = self.inner.nexus.waiting.lock().remove(&id)?;
         if waiting.claimed_by.is_none() {
-            self.withdraw_offer(waiting.offer(0));
+            self.cancel_offer(waiting.offer(0));
         }
         Some(waiting.result)
     }
 
     /// Keeps a queue without workers from filling up with dead offers. If the notice is lost, a claim finds them stale.
-    fn withdraw_offer(&self, offer: Offer) {
+    fn cancel_offer(&self, offer: Offer) {
         if let Some(queue) = &offer.queue {
-            self.send_notice(self.broker_of(queue), notice::Kind::OfferWithdrawn(offer));
+            self.send_notice(self.broker_of(queue), notice::Kind::OfferCancel(offer));
         }
     }
 }

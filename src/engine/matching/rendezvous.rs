@@ -3,8 +3,9 @@
 //! # Contract
 //! A ranking depends only on the metadata, so a member that fails moves only its own queues. Members rank by:
 //! 1. being in the preferred region;
-//! 2. for an activity queue, being in another zone than the first choice of the workflow queue of the same name, and
-//!    then being another node. A busy name thus loads two nodes, and a failure interrupts only one of its queues;
+//! 2. for an activity queue, being away from the top-ranked broker of the workflow queue with the same name: in
+//!    another zone if possible, and otherwise on another node. This spreads a busy task queue over two nodes, and a
+//!    failure interrupts only one of its two queues;
 //! 3. the hash of the queue and the member.
 
 use std::collections::BTreeMap;

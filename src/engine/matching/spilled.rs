@@ -1,16 +1,20 @@
-//! Tracks the flows that shards have spilled because their fairness keys are at their limits, and recalls them.
+//! Keeps fairness keys that are at their concurrency limit from blocking the other keys of a queue.
+//!
+//! A shard keeps the waiting tasks of only a few hundred keys in memory, and the broker can choose only among those
+//! tasks. When a shard reports that it is *crowded*, meaning that more keys are waiting, the broker asks it to *spill*
+//! the flows of keys at their limit: to drop them from memory (`shard/backlog/level/spill.rs`). A *flow* is the tasks
+//! that share a fairness key, priority and version. The broker *recalls* a flow when its key is below the limit again.
+//! This module is the broker's record of the spilled flows.
 //!
 //! # Contract
-//! A shard's windows have room for a few hundred keys, and the broker can choose only among those. When a shard says
-//! that it is crowded, the broker asks it to *spill* the flows of keys at their limit, which makes room for others
-//! (`shard/backlog/level/spill.rs`). It *recalls* a flow when the key has room again. Nothing is sent or read while all
-//! keys stay at their limits.
+//! While all keys stay at their limits, no messages are sent and no rows are read.
 //!
-//! The shards own this state, and send it in their streams of permit reports. So a lost report, a new leader, a split
-//! and a new broker all lead to a recount, as does a recall that a shard does not confirm. Requests are idempotent.
+//! The shards own this state, and include it in their permit reports. A recount (`limiter.rs`) therefore restores it
+//! after a lost report, a change of leader or broker, a split, or a recall that a shard did not confirm. Requests to
+//! spill and recall are idempotent.
 //!
-//! A key's tasks are not dispatched until all shards have confirmed its recall, because any of them may have the
-//! oldest one.
+//! A key's tasks are not dispatched until all shards have confirmed its recall, because any shard may have the key's
+//! oldest task.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -107,12 +111,13 @@ impl SpilledFlows {
 
     /// Applies a shard's report on one flow.
     pub fn on_report(&mut self, group_id: u64, report: SpilledFlow) {
+        let Some(flow_key) = report.flow else { return };
         let FlowKey {
             fairness_key,
             key_version,
             priority,
             is_ramped,
-        } = report.flow.unwrap_or_default();
+        } = flow_key;
         let flow = Flow {
             group_id,
             key_version: key_version.into(),

@@ -217,7 +217,7 @@ impl Queues {
                 tokio::select! {
                     biased;
                     response = response => response.map(drop).map_err(|error| error.to_string()),
-                    () = wait_until(|| self.inner.peers.is_silent(node)) => Err("it has gone silent".to_string()),
+                    () = wait_until(|| self.inner.peers.is_silent(node)) => Err("the node stopped responding".into()),
                 }
             }
         };

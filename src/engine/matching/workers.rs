@@ -4,17 +4,17 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bristlecone_base::members::{Responses, ask_members};
-use bristlecone_base::memory::{self, Account, Charge, Priority, Tenant, weigh};
+use bristlecone_base::memory::{self, Account, Charge, Tenant, weigh};
 use bristlecone_machine::PRESENCE_TIME;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{
     ListWorkersRequest, QueueKey, Request, TaskKind, WorkerList, WorkerShutdown, request, response,
 };
-use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
 use bristlecone_proto::temporal::api::workflowservice::v1::ShutdownWorkerRequest;
 use bristlecone_proto::time::{UnixNanos, nanos};
+use bristlecone_proto::{Priority, reply};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -146,7 +146,10 @@ impl WorkerRegistry {
         let Responses { by_node, silent } =
             ask_members(self.other_members(), |node| self.remote_heartbeats(node, namespace_id)).await;
         if !silent.is_empty() {
-            tracing::debug!(?silent, "the list of workers lacks those of some members");
+            tracing::debug!(
+                ?silent,
+                "the list of workers is incomplete because some members did not respond"
+            );
         }
         let mut is_incomplete = self.has_forgotten(namespace_id) || self.lacks_node(|node| by_node.contains_key(&node));
         for list in by_node.into_values() {
@@ -164,7 +167,7 @@ impl WorkerRegistry {
         }
         let heartbeats = latest
             .into_values()
-            .filter(|it| it.status() != WorkerStatus::Shutdown)
+            .filter(|worker| worker.status() != WorkerStatus::Shutdown)
             .collect();
         Ok(WorkerList {
             heartbeats,
@@ -204,7 +207,8 @@ impl WorkerRegistry {
             .any(|node| *node != self.queues.inner.me && !has_responded(*node))
     }
 
-    /// Returns a member's heartbeats, charged to the current call. The inner error is a lack of memory on either node.
+    /// Returns a member's heartbeats, charged to the current call. The inner error means that either node has
+    /// used up its memory budget.
     async fn remote_heartbeats(&self, node: u64, namespace_id: &str) -> Result<Result<WorkerList, Rejection>, String> {
         let list = request::Kind::ListWorkers(ListWorkersRequest {
             namespace_id: namespace_id.to_string(),

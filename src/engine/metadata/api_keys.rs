@@ -1,16 +1,16 @@
 //! Decides the creation and revocation of API keys.
 //!
 //! # Contract
-//! A key's record never changes, except for its last use, and that it can be revoked once. The record of an expired or
+//! A key's record changes only when its time of last use is updated, or when it is revoked. The record of an expired or
 //! revoked key is kept for a while, so that its users get a precise error and a delayed retry of its creation cannot
-//! restore it. Each creation deletes the records that are no longer needed.
+//! restore the key. Creating a key also deletes the old records that are no longer needed.
 
 use bristlecone_base::tls::format_time;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::CreateApiKey;
 use bristlecone_proto::record::ApiKey;
-use bristlecone_proto::reply;
 use bristlecone_proto::time::{duration_nanos, nanos, timestamp};
+use bristlecone_proto::{Required, reply};
 use bristlecone_runtime::UnixNanos;
 use bristlecone_runtime::planted;
 use bristlecone_storage::state::BatchBuilder;
@@ -103,7 +103,7 @@ pub(super) fn create(
     request: CreateApiKey,
     now: UnixNanos,
 ) -> Result<ApiKey, Rejection> {
-    let key = request.key.unwrap_or_default();
+    let key = request.key.required("CreateApiKey.key")?;
     match view.api_keys().get(&key.id) {
         Some(known) if known.digest != key.digest => {
             return Err(reply::plain(

@@ -1,10 +1,11 @@
-//! Keeps a tenant from overriding what a cluster admin has decided about its namespace.
+//! Prevents a *tenant*, whose roles are limited to its own namespaces, from overriding what a cluster admin has set for
+//! a namespace. The metadata leader passes every change through [`decide_as`].
 //!
 //! # Contract
-//! Every change carries the [`Authority`] of its caller, and is judged by the settings that it changes, whichever RPC
-//! asked for it. A setting that a cluster admin changes is *reserved*, until a cluster admin removes or releases it.
-//! A tenant can neither change a reserved setting, nor get rid of it by deleting the namespace. The values that a
-//! namespace is registered with are not reserved.
+//! Every change carries the [`Authority`] of its caller. The check looks at which settings change, not at which RPC
+//! requested the change. A setting that a cluster admin changes becomes *reserved*, until a cluster admin removes or
+//! releases it. A tenant can neither change a reserved setting, nor get rid of it by deleting the namespace. The
+//! initial values of a new namespace are not reserved.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,8 +27,8 @@ use super::decide::{decide, put_next_version};
 use super::rules;
 use super::view::{MetaView, NamespaceEntry};
 
-/// The key of namespace data with which a cluster admin releases the setting that its value names, or `all`. The entry
-/// is not stored.
+/// A cluster admin releases a reserved setting by setting this key in the namespace's data. The value is the setting's
+/// name, or `all`. The entry itself is not stored.
 const RELEASE_KEY: &str = "bristlecone.release";
 /// The setting that covers deprecation, soft deletion, deletion and its delay.
 const STATE: &str = "state";
@@ -35,7 +36,7 @@ const STATE: &str = "state";
 const TENANT_DELAY_NANOS_MAX: i64 = 30 * 86_400 * 1_000_000_000;
 /// A tenant cannot register a name while this many deleted namespaces of that name are still stored.
 const DELETED_NAMESAKES_MAX: usize = 8;
-/// The most bytes in the names of one namespace's reserved settings.
+/// Maximum total length of the names of one namespace's reserved settings.
 const RESERVED_BYTES_MAX: usize = 512 << 10;
 
 tokio::task_local! {
@@ -71,6 +72,7 @@ pub(super) fn decide_as(
         _ => None,
     };
     let (mut rows, mut reply) = decide(view, call.clone(), now)?;
+
     let known = |id: &str| view.namespace_by_id(id).map(|entry| &entry.record);
     let owner = |queue: Option<&QueueKey>| known(&queue?.namespace_id);
     let (before, touched) = match (&call, &reply.namespace) {
@@ -86,11 +88,14 @@ pub(super) fn decide_as(
         (_, None) => (None, Touched::new()),
     };
     let Some(before) = before else {
-        if let Some(new) = reply.namespace.as_ref().filter(|_| authority == Authority::Tenant) {
+        if authority == Authority::Tenant
+            && let Some(new) = &reply.namespace
+        {
             check_registration(view, &new.name)?;
         }
         return Ok((rows, reply));
     };
+
     let after = reply.namespace.as_ref().unwrap_or(before);
     let mut reserved = reserved(before, now);
     match authority {
@@ -109,8 +114,10 @@ pub(super) fn decide_as(
         }
         Authority::Operator => {
             reserved.extend(touched.keys().cloned());
-            // A tenant must not keep control of the state by having made the same change first.
-            let is_repeated = matches!(&call, Kind::PutNamespace(it) if it == before && released.is_none());
+            // Reserve the state even if it does not change. Otherwise a tenant that made the same change first could
+            // still undo it.
+            let is_repeated =
+                matches!(&call, Kind::PutNamespace(requested) if requested == before && released.is_none());
             if (is_repeated || matches!(call, Kind::DeleteNamespace(_))) && after.state() != NamespaceState::Registered
             {
                 reserved.insert(STATE.to_owned());
@@ -118,21 +125,19 @@ pub(super) fn decide_as(
         }
         Authority::System => {}
     }
+
     reserved.retain(|name| touched.get(name) != Some(&false));
     if let Some(name) = released {
         release(&mut reserved, &name)?;
     }
+
     if !reserved.iter().eq(&after.operator_settings) {
-        if reserved
-            .iter()
-            .filter(|name| *name != STATE)
-            .map(String::len)
-            .sum::<usize>()
-            > RESERVED_BYTES_MAX
-        {
+        let reserved_bytes: usize = reserved.iter().filter(|name| *name != STATE).map(String::len).sum();
+        if reserved_bytes > RESERVED_BYTES_MAX {
             let text = format!("the namespace has too many reserved settings; release some with {RELEASE_KEY}");
             return Err(reply::plain(code::RESOURCE_EXHAUSTED, text));
         }
+
         let operator_settings = reserved.into_iter().collect();
         // This replaces any row that the change has written.
         let namespace = Namespace {
@@ -168,10 +173,11 @@ fn release(reserved: &mut BTreeSet<String>, name: &str) -> Result<(), Rejection>
     Ok(())
 }
 
-/// Keeps the name free that a cluster admin needs to undo its deletion.
+/// Rejects the name of a namespace that a cluster admin has deleted. Undoing the deletion requires the name to be free.
 fn check_name(view: &MetaView, name: &str) -> Result<(), Rejection> {
-    let is_reserved =
-        |it: &NamespaceEntry| it.record.former.is_some() && it.record.operator_settings.iter().any(|it| it == STATE);
+    let is_reserved = |entry: &NamespaceEntry| {
+        entry.record.former.is_some() && entry.record.operator_settings.iter().any(|setting| setting == STATE)
+    };
     if view.deleted_namespaces(name).any(is_reserved) {
         return Err(denied(format!(
             "a cluster admin has deleted the namespace {name}, and may still restore it"
@@ -195,7 +201,7 @@ fn check_deletion(call: &Kind, deleted: &Namespace, reserved: &BTreeSet<String>)
     if !reserved.is_empty() {
         let listed = list(reserved);
         return Err(denied(format!(
-            "only a cluster admin can delete this namespace, because one has set: {listed}"
+            "only a cluster admin can delete this namespace, because a cluster admin has set: {listed}"
         )));
     }
     if deleted.migration_phase().is_held() || deleted.migration_phase().is_exporting() {
@@ -203,6 +209,7 @@ fn check_deletion(call: &Kind, deleted: &Namespace, reserved: &BTreeSet<String>)
             "only a cluster admin can delete a namespace that is being moved or restored".to_owned(),
         ));
     }
+
     let Kind::DeleteNamespace(delete) = call else {
         return Ok(());
     };
@@ -222,17 +229,34 @@ fn check_deletion(call: &Kind, deleted: &Namespace, reserved: &BTreeSet<String>)
 }
 
 fn of_namespace(before: &Namespace, after: &Namespace) -> Touched {
-    let state = |it: &Namespace| (it.state, it.deleted, it.delete_delay, it.former.is_some());
-    // The retention of an outcome overrides the default, so they are one setting.
-    let retention = |it: &Namespace| (it.retention, retention::of_data(&it.data));
-    let archival = |it: &Namespace| {
-        let uris = [it.history_archival_uri.clone(), it.visibility_archival_uri.clone()];
-        (it.history_archival_state, it.visibility_archival_state, uris)
+    let state = |namespace: &Namespace| {
+        (
+            namespace.state,
+            namespace.deleted,
+            namespace.delete_delay,
+            namespace.former.is_some(),
+        )
     };
-    // Ending a grace period takes away the chance to undo the change.
-    let [old, new] = [before, after].map(|it| it.retention_grace.clone().unwrap_or_default());
+    // A retention for one outcome, such as failed runs, overrides the default. So all retentions count as one setting.
+    let retention = |namespace: &Namespace| (namespace.retention, retention::of_data(&namespace.data));
+    let archival = |namespace: &Namespace| {
+        let uris = [
+            namespace.history_archival_uri.clone(),
+            namespace.visibility_archival_uri.clone(),
+        ];
+        (
+            namespace.history_archival_state,
+            namespace.visibility_archival_state,
+            uris,
+        )
+    };
+
+    // Ending a grace period early counts as a change of its setting, because it makes the earlier change irreversible.
+    let old = before.retention_grace.clone().unwrap_or_default();
+    let new = after.retention_grace.clone().unwrap_or_default();
     let confirms_archival =
         (old.archived_history, old.archived_visibility) != (new.archived_history, new.archived_visibility);
+
     let mut touched = select([
         (
             STATE.to_owned(),
@@ -270,20 +294,23 @@ fn of_entries<V: PartialEq>(what: &str, before: &BTreeMap<String, V>, after: &BT
 }
 
 fn of_limit(change: &ChangeConcurrencyLimit, reply: &MetaReply) -> Touched {
-    let (Some(queue), after) = (&change.queue, reply.concurrency_limit.as_ref()) else {
+    let Some(queue) = &change.queue else {
         return Touched::new();
     };
-    let of_type = after.and_then(|it| it.workflow_types.get(&change.workflow_type));
+    let after = reply.concurrency_limit.as_ref();
+    let of_type = after.and_then(|limit| limit.workflow_types.get(&change.workflow_type));
     let (subject, after) = match (queue.kind(), change.workflow_type.as_str()) {
         (TaskKind::StartQueue, "") => ("all workflows".to_owned(), of_type),
         (TaskKind::StartQueue, name) => (format!("workflow type {name}"), of_type),
         _ => (queue_name(queue), after),
     };
-    let has_total = |limit: Option<&ConcurrencyLimit>| limit.is_some_and(|it| it.queue_max.is_some());
+
+    let has_total = |limit: Option<&ConcurrencyLimit>| limit.is_some_and(|limit| limit.queue_max.is_some());
     // The limit of a named key overrides the default, so they are one setting.
     let has_keys = |limit: Option<&ConcurrencyLimit>| {
-        limit.is_some_and(|it| it.key_default_max.is_some() || !it.key_max.is_empty())
+        limit.is_some_and(|limit| limit.key_default_max.is_some() || !limit.key_max.is_empty())
     };
+
     let set = change.set.as_ref();
     let all = change.unset_all;
     let unsets_keys = all || change.unset_key_default_max || !change.unset_keys.is_empty();
@@ -305,8 +332,9 @@ fn of_queue(update: &UpdateQueueConfig, reply: &MetaReply) -> Touched {
     let (Some(queue), Some(request), Some(after)) = (&update.queue, &update.request, &reply.queue_config) else {
         return Touched::new();
     };
+
     let name = |what: &str| format!("{what} of {}", queue_name(queue));
-    let has_rate = |config: Option<&RateLimitConfig>| config.is_some_and(|it| it.rate_limit.is_some());
+    let has_rate = |config: Option<&RateLimitConfig>| config.is_some_and(|config| config.rate_limit.is_some());
     // A key's weight scales its rate limit, so they are one setting.
     let changes_fairness = request.update_fairness_key_rate_limit_default.is_some()
         || !request.set_fairness_weight_overrides.is_empty()
@@ -314,6 +342,7 @@ fn of_queue(update: &UpdateQueueConfig, reply: &MetaReply) -> Touched {
     let has_fairness =
         has_rate(after.fairness_keys_rate_limit_default.as_ref()) || !after.fairness_weight_overrides.is_empty();
     let changes_concurrency = request.update_queue_concurrency_limit.is_some();
+
     select([
         (
             name("concurrency limit"),
@@ -329,7 +358,8 @@ fn of_queue(update: &UpdateQueueConfig, reply: &MetaReply) -> Touched {
     ])
 }
 
-/// Takes the name of each setting, whether it is touched, and whether it has a value afterwards.
+/// Collects the touched settings. Each tuple is a setting's name, whether it is touched, and whether it has a value
+/// afterwards.
 fn select<const N: usize>(settings: [(String, bool, bool); N]) -> Touched {
     settings
         .into_iter()

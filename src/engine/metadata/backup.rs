@@ -1,14 +1,14 @@
 //! Decides changes to the backup settings, and records the coordinator's progress (`src/backup/coordinator`).
 //!
 //! # Contract
-//! Progress describes what one target holds, so it is discarded when the destination changes. It is saved only on top
-//! of the revision that the coordinator read.
+//! The progress describes what has been stored at one destination, so it is discarded when the destination changes.
+//! Saving it is a compare-and-set: the save fails if the revision has changed since the coordinator read it.
 //!
-//! After a change of the key, the stored log continues under the new key, and the coordinator replaces the base.
+//! When the encryption key changes, later log entries are stored under the new key, and the coordinator takes a new
+//! full backup (a *base*).
 
 use std::collections::BTreeMap;
 
-use bristlecone_proto::Message;
 use bristlecone_proto::backup::{
     BaseProgress, Change, Chunk, Gap, Progress, RetiredKey, SetSchedule, State, Target, change,
 };
@@ -16,6 +16,7 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::reply;
 use bristlecone_proto::time::{duration_nanos, nanos, timestamp};
+use bristlecone_proto::{Message, Required};
 use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Limit, StateStore};
@@ -50,13 +51,14 @@ pub fn takeover_targets(state: &State) -> impl Iterator<Item = &Target> {
 /// are turned off.
 pub fn dropped_target_warning(state: &State, uri: &str) -> Option<String> {
     let is_full = takeover_targets(state).count() > FORMER_TARGETS_MAX;
-    let dropped = state
-        .former_targets
-        .first()
-        .filter(|_| is_full && takeover_targets(state).all(|it| it.uri != uri))?;
+    if !is_full || takeover_targets(state).any(|target| target.uri == uri) {
+        return None;
+    }
+
+    let dropped = state.former_targets.first()?;
     Some(format!(
         "a cluster remembers only {FORMER_TARGETS_MAX} former destinations, so a takeover record in {} no longer stops \
-         this one",
+         this cluster",
         dropped.uri
     ))
 }
@@ -168,8 +170,9 @@ pub(super) fn change(
     let mut chunks = Vec::new();
     match change.kind.ok_or_else(|| reply::not_understood("backup change"))? {
         change::Kind::RequestRun(run) => {
-            let target = run.target.unwrap_or_default();
-            if let Some(current) = before.target.as_ref().filter(|_| before.schedule.is_some())
+            let target = run.target.required("RequestRun.target")?;
+            if before.schedule.is_some()
+                && let Some(current) = &before.target
                 && current.uri != target.uri
             {
                 return Err(reply::failed_precondition(format!(
@@ -219,7 +222,7 @@ pub(super) fn change(
             if save.revision != state.revision {
                 return Err(reply::plain(
                     reply::code::ABORTED,
-                    "the backup settings or their coordinator have changed",
+                    "cannot save the backup's progress: the backup settings or their coordinator have changed",
                 ));
             }
             state.progress = save.progress;
@@ -240,7 +243,7 @@ pub(super) fn change(
             group: numbered.group_id,
             number: numbered.number,
         };
-        rows.put_row(META_SLOT, &key, &numbered.chunk.unwrap_or_default());
+        rows.put_row(META_SLOT, &key, &numbered.chunk.required("NumberedChunk.chunk")?);
     }
     if state != *before {
         rows.put_row(META_SLOT, &Key::Backup, &state);
@@ -279,7 +282,8 @@ fn set_target(state: &mut State, target: Target) -> Result<(), Rejection> {
             if current.key_id.is_empty() {
                 // A reader with a key rejects unencrypted objects, so no restore point can have both kinds.
                 let newest = progress.point.as_ref().and_then(|point| point.time.as_ref()).map(nanos);
-                end_chain(progress, newest.filter(|_| has_gap), "encryption was turned on");
+                let gap_start = if has_gap { newest } else { None };
+                end_chain(progress, gap_start, "encryption was turned on");
             } else {
                 retire_key(progress, &current.key_id, &target.key_id);
             }
@@ -433,7 +437,7 @@ mod tests {
 
     #[test]
     fn a_warning_names_exactly_the_target_that_a_change_drops() {
-        let watched = |view: &MetaView| Vec::from_iter(takeover_targets(&view.backup).map(|it| it.uri.clone()));
+        let watched = |view: &MetaView| Vec::from_iter(takeover_targets(&view.backup).map(|target| target.uri.clone()));
         let mut view = MetaView::default();
         let mut dropped = String::new();
         for uri in "a b c d e f g h i i b j  k l".split(' ') {

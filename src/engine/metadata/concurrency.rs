@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bristlecone_machine::start_queue;
+use bristlecone_proto::Required;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{ChangeConcurrencyLimit, QueueKey, TaskKind};
 use bristlecone_proto::record::ConcurrencyLimit;
@@ -44,8 +45,10 @@ impl ConcurrencyLimits {
 
     /// Returns the limit that applies to a queue. Only activity queues and start queues have one.
     pub fn of_queue(&self, queue: &QueueKey) -> Option<&Arc<ConcurrencyLimit>> {
+        if queue.kind() != limited_kind(&queue.name) {
+            return None;
+        }
         self.get(&queue.namespace_id, &queue.name)
-            .filter(|_| queue.kind() == limited_kind(&queue.name))
     }
 
     /// Returns the record with a namespace's limits on running workflows.
@@ -105,7 +108,7 @@ pub(super) fn change(
     change: ChangeConcurrencyLimit,
     now: UnixNanos,
 ) -> Result<Option<ConcurrencyLimit>, Rejection> {
-    let queue = change.queue.clone().unwrap_or_default();
+    let queue = change.queue.clone().required("ChangeConcurrencyLimit.queue")?;
     if view
         .namespace_by_id(&queue.namespace_id)
         .is_none_or(|namespace| namespace.is_deleted())
@@ -207,16 +210,20 @@ fn changed(mut limit: ConcurrencyLimit, change: ChangeConcurrencyLimit) -> Concu
     if set.queue_max.is_some() {
         limit.is_writable = set.is_writable;
     }
-    limit.queue_max = set
-        .queue_max
-        .or(limit.queue_max)
-        .filter(|_| !all && !change.unset_queue_max);
-    limit.key_default_max = set
-        .key_default_max
-        .or(limit.key_default_max)
-        .filter(|_| !all && !change.unset_key_default_max);
+
+    limit.queue_max = if all || change.unset_queue_max {
+        None
+    } else {
+        set.queue_max.or(limit.queue_max)
+    };
+    limit.key_default_max = if all || change.unset_key_default_max {
+        None
+    } else {
+        set.key_default_max.or(limit.key_default_max)
+    };
     limit.key_max.retain(|key, _| !all && !change.unset_keys.contains(key));
     limit.key_max.extend(set.key_max);
+
     ConcurrencyLimit {
         updated_by: set.updated_by,
         reason: set.reason,
@@ -224,7 +231,7 @@ fn changed(mut limit: ConcurrencyLimit, change: ChangeConcurrencyLimit) -> Concu
     }
 }
 
-/// Checks that one more task queue of the namespace may have a limit.
+/// Checks that another task queue of the namespace may have a limit.
 fn check_new(view: &MetaView, namespace_id: &str) -> Result<(), Rejection> {
     let limits = view.concurrency_limits();
     let own = view

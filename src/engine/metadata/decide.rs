@@ -3,7 +3,6 @@
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::{AllocateNode, MetaReply, RenameNamespace, SetMemberState, UpdateQueueConfig, meta_call};
-use bristlecone_proto::record;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
@@ -11,7 +10,9 @@ use bristlecone_proto::temporal::api::errordetails::v1::NamespaceAlreadyExistsFa
 use bristlecone_proto::temporal::api::taskqueue::v1::{ConfigMetadata, RateLimitConfig, TaskQueueConfig};
 use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::RateLimitUpdate;
 use bristlecone_proto::time::timestamp;
+use bristlecone_proto::{Required, record};
 use bristlecone_runtime::UnixNanos;
+use bristlecone_runtime::planted;
 use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Id, Key, META_SLOT};
 
@@ -66,7 +67,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::Hold(wanted) => reply.cluster = Some(hold::begin(view, &mut rows, wanted, now)),
         meta_call::Kind::AllowOutbound(_) => reply.cluster = Some(hold::allow_outbound(view, &mut rows)),
         meta_call::Kind::Initialize(_) if view.is_initialized() => {}
-        meta_call::Kind::Initialize(founding) => reply.cluster = Some(initialize(&mut rows, founding)),
+        meta_call::Kind::Initialize(founding) => reply.cluster = Some(initialize(&mut rows, founding)?),
         meta_call::Kind::AllocateNode(request) => reply.member = Some(allocate_node(view, &mut rows, request, now)?),
         meta_call::Kind::SetMemberState(request) => reply.member = Some(set_member_state(view, &mut rows, request)?),
         meta_call::Kind::UpdateMember(member) => reply.member = Some(update_member(view, &mut rows, member)?),
@@ -98,7 +99,7 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
         meta_call::Kind::SetEndpointCallers(set) => endpoints::set_callers(view, &mut rows, &set)?,
         meta_call::Kind::DeleteEndpoint(id) => endpoints::delete(view, &mut rows, &id)?,
         meta_call::Kind::DeleteNamespace(delete) => {
-            let namespace = delete.namespace.unwrap_or_default();
+            let namespace = delete.namespace.required("DeleteNamespace.namespace")?;
             if !delete.allow_targets {
                 endpoints::check_no_target(view, &namespace.id)?;
             }
@@ -124,8 +125,8 @@ fn update_queue_config(
     update: UpdateQueueConfig,
     now: UnixNanos,
 ) -> Result<TaskQueueConfig, Rejection> {
-    let queue = update.queue.unwrap_or_default();
-    let mut request = update.request.unwrap_or_default();
+    let queue = update.queue.required("UpdateQueueConfig.queue")?;
+    let mut request = update.request.required("UpdateQueueConfig.request")?;
     let concurrency_limit = match request.update_queue_concurrency_limit.take() {
         Some(update) => concurrency::update_queue_max(view, rows, &queue, update, &request.identity, now)?,
         None => view
@@ -195,36 +196,34 @@ fn update_queue_config(
 }
 
 /// Writes the initial metadata. All first members request this, and only the first request has an effect.
-fn initialize(rows: &mut BatchBuilder, founding: record::Founding) -> record::Cluster {
-    let cluster = founding.cluster.unwrap_or_default();
-    rows.put_row(META_SLOT, &Key::Cluster, &cluster);
-    for member in &founding.members {
-        rows.put_row(META_SLOT, &Key::Member { node: member.node_id }, member);
-    }
-    for shard in &founding.shards {
-        rows.put_row(META_SLOT, &Key::Shard { group: shard.group_id }, shard);
-    }
+fn initialize(rows: &mut BatchBuilder, founding: record::Founding) -> Result<record::Cluster, Rejection> {
+    let cluster = founding.cluster.required("Founding.cluster")?;
+    put_cluster(rows, &cluster, &founding.members, &founding.shards);
     for namespace in founding.namespaces {
         create_namespace(rows, namespace);
     }
-    cluster
+    Ok(cluster)
+}
+
+fn put_cluster(
+    rows: &mut BatchBuilder,
+    cluster: &record::Cluster,
+    members: &[record::Member],
+    shards: &[record::Shard],
+) {
+    rows.put_row(META_SLOT, &Key::Cluster, cluster);
+    for member in members {
+        rows.put_row(META_SLOT, &Key::Member { node: member.node_id }, member);
+    }
+    for shard in shards {
+        rows.put_row(META_SLOT, &Key::Shard { group: shard.group_id }, shard);
+    }
 }
 
 /// Returns the metadata rows of a cluster with one member, for tests.
 pub fn bootstrap_rows(cluster: &record::Cluster, first: &record::Member, shards: &[record::Shard]) -> BatchBuilder {
     let mut rows = BatchBuilder::new();
-    let cluster = Some(cluster.clone());
-    let members = vec![first.clone()];
-    let shards = shards.to_vec();
-    initialize(
-        &mut rows,
-        record::Founding {
-            cluster,
-            members,
-            shards,
-            ..record::Founding::default()
-        },
-    );
+    put_cluster(&mut rows, cluster, std::slice::from_ref(first), shards);
     rows
 }
 
@@ -319,7 +318,8 @@ fn undelete_namespace(
     let mut name = namespace.name.clone();
     if namespace.deleted.take().is_some() {
         let former = namespace.former.take();
-        let former = former.ok_or_else(|| reply::failed_precondition("too late: the namespace is being removed"))?;
+        let former =
+            former.ok_or_else(|| reply::failed_precondition("too late to undelete: the namespace is being removed"))?;
         name = former.name;
         namespace.state = former.state;
         namespace.delete_delay = None;
@@ -380,7 +380,7 @@ fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str, now: Uni
         return Ok(());
     };
     let is_deleted = known.record.state() == NamespaceState::Deleted;
-    if !is_deleted && known.record.migration_phase() != Phase::Discarding {
+    if !is_deleted && known.record.migration_phase() != Phase::Discarding && !planted!(LiveNamespaceRemoved) {
         return Err(reply::failed_precondition("only a deleted namespace can be removed"));
     }
     if !deployments::remove_some(view, rows, id) {
@@ -531,13 +531,18 @@ fn set_member_state(
 /// which a concurrent request may have made stale. Changes are serialized only here.
 fn check_concurrent_changes(view: &MetaView, member: &record::Member, relies_on: &[u64]) -> Result<(), Rejection> {
     let is_removed = |node: &&u64| view.member(**node).is_none_or(|other| other.state() == State::Removed);
-    if let Some(removed) = relies_on.iter().find(is_removed) {
+    if let Some(removed) = relies_on.iter().find(is_removed)
+        && !planted!(ConflictingRemovalsAccepted)
+    {
         let message = format!("node {removed} was removed at the same time, so the quorum check is out of date; retry");
         return Err(reply::plain(reply::code::ABORTED, message));
     }
     let active = view.members().filter(|other| other.state() == State::Active).count();
     if member.state() == State::Active && active == 1 {
-        let message = format!("node {} is the last active member of the cluster", member.node_id);
+        let message = format!(
+            "node {} is the last active member of the cluster; add another node first",
+            member.node_id
+        );
         return Err(reply::failed_precondition(message));
     }
     Ok(())
@@ -570,6 +575,31 @@ fn update_member(
         rows.put_row(META_SLOT, &Key::Member { node: member.node_id }, &member);
     }
     Ok(member)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_without_a_required_field_is_rejected() {
+        for (call, field) in [
+            (meta_call::Kind::Initialize(Default::default()), "Founding.cluster"),
+            (
+                meta_call::Kind::DeleteNamespace(Default::default()),
+                "DeleteNamespace.namespace",
+            ),
+            (meta_call::Kind::CreateApiKey(Default::default()), "CreateApiKey.key"),
+            (
+                meta_call::Kind::UpdateQueueConfig(Default::default()),
+                "UpdateQueueConfig.queue",
+            ),
+        ] {
+            let rejection = decide(&MetaView::default(), call, 0).map(drop).unwrap_err();
+            assert_eq!(rejection.code, reply::code::INTERNAL);
+            assert!(rejection.message.contains(field), "{}", rejection.message);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -610,6 +640,11 @@ mod member_tests {
         assert_eq!(set(&view, 3, State::Removed, &[1, 2]).err(), Some(reply::code::ABORTED));
         assert!(set(&view, 2, State::Removed, &[1, 3]).is_ok(), "a retry is idempotent");
     }
+
+    bristlecone_runtime::must_detect!(
+        rejects_the_second_of_two_conflicting_removals,
+        ConflictingRemovalsAccepted
+    );
 
     #[test]
     fn rejects_the_second_of_two_leaves_that_together_go_below_the_replication_factor() {

@@ -1,10 +1,12 @@
 //! The rules for raising the cluster's feature level, and for accepting a node at that level.
 //!
 //! # Contract
-//! The levels in a member's record prove nothing: the member may have been rolled back since. So the level is
-//! raised only after every member has *locked* its data directory, which makes binaries without that level refuse to
-//! start on it. The meta group orders the change with joins: an earlier join adds a member that is not locked, and a
-//! later join must support the new level.
+//! A member's record lists the levels that it supports, but the member may have been rolled back to an older binary
+//! since it reported them. So the level is raised only after every member has *locked* its data directory, which makes
+//! older binaries refuse to start on that directory.
+//!
+//! A concurrent join is safe, because the meta group orders the two changes. If the join comes first, the new member is
+//! not locked, and raising the level fails. If the join comes second, the node must support the new level.
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::RaiseFeatureLevel;
@@ -34,6 +36,7 @@ pub(super) fn raise(
     if feature_level <= view.cluster.feature_level {
         return Ok(view.cluster.clone());
     }
+
     if let Some(member) = view
         .present_members()
         .find(|member| !request.locked_nodes.contains(&member.node_id))
@@ -43,6 +46,7 @@ pub(super) fn raise(
             member.node_id, member.name
         )));
     }
+
     let cluster = record::Cluster {
         feature_level,
         ..view.cluster.clone()

@@ -1,8 +1,10 @@
 //! What a node remembers of the calls that it forwards to Temporal during a migration.
 //!
 //! # Contract
-//! It is in memory only, and safety does not depend on it. A cutover uses it to wait for calls in flight, whose dirty
-//! markers the seal would otherwise refuse, and to tell a client that bypasses this cluster from one that does not.
+//! This state is in memory only, and safety does not depend on it. A cutover uses it for two things:
+//! - to wait for forwarded calls that are still in flight, because they could not write their dirty markers once the
+//!   cutover has sealed the namespace;
+//! - to distinguish clients that call Temporal through this cluster from clients that call it directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -98,12 +100,14 @@ impl Meta {
             let mut counts = self.forwarded().in_flight.subscribe();
             drop(tokio::time::timeout_at(deadline, counts.wait_for(|counts| !counts.keys().any(is_awaited))).await);
         }
-        let (generations, pollers) = (self.forwarded().writers.lock(), self.forwarded().pollers.lock());
+
+        let generations = self.forwarded().writers.lock();
+        let pollers = self.forwarded().pollers.lock();
         writers.retain(|writer| {
             generations
                 .iter()
                 .chain(&*pollers)
-                .any(|it| it.writers.contains(writer))
+                .any(|generation| generation.writers.contains(writer))
         });
         let [_, older] = &*generations;
         MigrationProxyReply {

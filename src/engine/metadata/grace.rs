@@ -1,4 +1,5 @@
-//! Begins the grace periods that keep a change of the metadata from doing damage at once.
+//! Starts grace periods, which delay the destructive effects of a metadata change. They give workers time to reconnect,
+//! and operators time to undo a mistake.
 //!
 //! # Contract
 //! | Change | During the grace period |
@@ -7,10 +8,11 @@
 //! | A retention is shortened, or archival is turned off | Nothing more is deleted (`retention.rs`) |
 //! | A namespace is undeleted after a long time | The runs that have expired meanwhile are kept |
 //!
-//! The leader compares the records before and after every change, so the rule holds for all callers. The end of a
-//! period is in the same entry as the change, and is therefore the same for every shard and after a failover.
+//! The metadata leader compares the records before and after every change, so these rules apply whichever RPC made the
+//! change. A period's end time is written in the same Raft entry as the change, so all shards see the same time, even
+//! after a failover.
 
-use bristlecone_base::config::{DynamicConfig, GraceSettings};
+use bristlecone_config::{DynamicConfig, GraceSettings};
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::MetaReply;
 use bristlecone_proto::record::Namespace;
@@ -70,7 +72,13 @@ pub(super) fn begin(
         rows.put_row(META_SLOT, &Key::Cluster, &*cluster);
     }
     if let Some(namespace) = &mut reply.namespace {
-        let periods = |it: &Namespace| (it.timeouts_postponed_until, it.stopped, it.retention_grace.clone());
+        let periods = |namespace: &Namespace| {
+            (
+                namespace.timeouts_postponed_until,
+                namespace.stopped,
+                namespace.retention_grace.clone(),
+            )
+        };
         let decided = periods(namespace);
         let settings = config.for_namespace(&namespace.name).grace;
         match view.namespace_by_id(&namespace.id) {
@@ -122,7 +130,9 @@ fn begin_in(before: &Namespace, after: &mut Namespace, settings: GraceSettings, 
             length.saturating_add(settings.retention_ms.saturating_mul(NANOS_PER_MS)),
         );
     }
-    if let Some(grace) = after.retention_grace.as_mut().filter(|_| is_shortened || thaws) {
+    if (is_shortened || thaws)
+        && let Some(grace) = &mut after.retention_grace
+    {
         grace.until = end_of(settings.retention_ms, now);
     }
     after.retention_grace.take_if(|grace| grace.until.is_none());
@@ -176,7 +186,7 @@ mod tests {
     }
 
     fn retain(before: &Namespace, at: i64, period: i64) -> Namespace {
-        change(before, at, |it| it.retention = Some(duration(period)))
+        change(before, at, |namespace| namespace.retention = Some(duration(period)))
     }
 
     /// Returns the former retention of failed runs, and the second until which it applies.
@@ -206,8 +216,12 @@ mod tests {
     #[test]
     fn an_undeletion_restarts_the_period_and_keeps_what_expired_in_a_long_deletion() {
         let first = retain(&retain(&Namespace::default(), 0, 2_000 * SECOND), 0, 1_000 * SECOND);
-        let deleted = change(&first, 50, |it| it.set_state(NamespaceState::SoftDeleted));
-        let undelete = |at| kept(&change(&deleted, at, |it| it.set_state(NamespaceState::Registered)));
+        let deleted = change(&first, 50, |namespace| namespace.set_state(NamespaceState::SoftDeleted));
+        let undelete = |at| {
+            kept(&change(&deleted, at, |namespace| {
+                namespace.set_state(NamespaceState::Registered);
+            }))
+        };
         assert_eq!(
             [500, 1_050].map(undelete),
             [Some((2_000 * SECOND, 600)), Some((3_101 * SECOND, 1_150))]
@@ -272,10 +286,10 @@ mod tests {
             (held(Phase::Sealed), Some(12)),
             (held(Phase::Watching), None),
         ] {
-            let thawed = change(&before, 10, |it| *it = Namespace::default());
-            let updated = change(&thawed, 11, |it| *it = Namespace::default());
+            let thawed = change(&before, 10, |namespace| *namespace = Namespace::default());
+            let updated = change(&thawed, 11, |namespace| *namespace = Namespace::default());
             assert_eq!(
-                updated.timeouts_postponed_until.map(|it| it.seconds),
+                updated.timeouts_postponed_until.map(|time| time.seconds),
                 until,
                 "{before:?}"
             );

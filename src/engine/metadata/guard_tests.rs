@@ -119,6 +119,11 @@ fn a_namespace_that_is_not_deleted_keeps_its_record_and_its_name() {
     assert_refused(&held, delete(), "read-only");
 }
 
+bristlecone_runtime::must_detect!(
+    a_namespace_that_is_not_deleted_keeps_its_record_and_its_name,
+    LiveNamespaceRemoved
+);
+
 #[test]
 fn a_namespace_whose_removal_has_begun_does_not_return() {
     let view = with(deleted());

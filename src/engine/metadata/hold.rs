@@ -1,11 +1,12 @@
-//! The hold, during which a cluster runs no workflows, and the isolation of a clone.
+//! Decides the changes that begin and end a *hold*, during which a cluster runs no workflows. Also ends the isolation
+//! of a clone, which at first may not call other systems.
 //!
 //! # Contract
-//! A hold can begin at any time, so a stale view may lack it. It is in force once every shard has been fenced
-//! (`shard::freshness`). From then on the shards enforce it, whatever the frontends know.
+//! A hold can begin at any time, so a node with stale metadata may not know about it. The hold takes effect once every
+//! shard has been fenced (`shard::freshness`). From then on the shards enforce it, even if a frontend is out of date.
 //!
-//! The hold of a replaced cluster is not replicated, because the metadata may have no quorum. Each node adds it to its
-//! own view (`src/node/takeover.rs`).
+//! When another cluster has replaced this cluster, the resulting hold is not replicated, because the meta group may
+//! have no quorum. Instead, each node adds the hold to its own view (`src/node/startup/takeover.rs`).
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call::Kind;
@@ -19,14 +20,15 @@ use bristlecone_storage::state::keys::{Key, META_SLOT};
 use super::MetaView;
 use crate::put_row::PutRow;
 
-/// Why a cluster is held. Each kind rejects everything that the ones before it do.
+/// Why a cluster is held. The variants are ordered from the least to the most restrictive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HoldKind {
-    /// An operator has stopped the workflows. Work that is already running outside of the cluster may still report.
+    /// An operator has stopped the workflows. Work that is already running outside the cluster may still report its
+    /// results.
     Operator,
     /// The cluster was restored and may yet be discarded, so it accepts only the changes that prepare it.
     Restored,
-    /// The cluster is being moved. It accepts no change, because its last backup might lack it.
+    /// The cluster is being moved. It accepts no changes, because they might be missing from its last backup.
     ReadOnly,
     /// Another cluster has taken over its workflows.
     Replaced,
@@ -49,7 +51,7 @@ impl HoldKind {
         }))
     }
 
-    /// Returns the `UNAVAILABLE` for a call that this hold does not accept.
+    /// Returns the `UNAVAILABLE` error for a call that this hold does not accept.
     pub fn rejection(self) -> Rejection {
         let state = match self {
             Self::Operator => "is held by an operator",
@@ -68,9 +70,10 @@ impl HoldKind {
     }
 }
 
-/// Rejects a change to what a restore keeps, while the cluster is read-only. A leaked API key can still be revoked.
+/// While the cluster is read-only, rejects changes to the metadata that a restore would copy. Revoking an API key is
+/// still allowed, in case the key has leaked.
 pub(super) fn check_writable(view: &MetaView, call: &Kind) -> Result<(), Rejection> {
-    let is_restored = matches!(
+    let changes_restorable_data = matches!(
         call,
         Kind::PutNamespace(_)
             | Kind::DeleteNamespace(_)
@@ -88,14 +91,19 @@ pub(super) fn check_writable(view: &MetaView, call: &Kind) -> Result<(), Rejecti
             | Kind::ChangeTokenKey(_)
             | Kind::Migration(_)
     );
-    if let Some(hold) = view.hold().filter(|hold| is_restored && *hold >= HoldKind::ReadOnly) {
-        // These calls come from operators, whose tools show the message only if it is final.
+
+    if changes_restorable_data
+        && let Some(hold) = view.hold()
+        && hold >= HoldKind::ReadOnly
+    {
+        // These calls come from operators, whose tools would retry `UNAVAILABLE` without showing the message.
         return Err(reply::failed_precondition(hold.rejection().message));
     }
     Ok(())
 }
 
-/// Begins a hold, makes the current one read-only, or replaces the one with the same `since` to change `is_fenced`.
+/// Begins a hold, or makes the current hold read-only. If `wanted.since` is set, this instead replaces the hold that
+/// began at that time, which is how the caller updates `is_fenced`.
 pub(super) fn begin(view: &MetaView, rows: &mut BatchBuilder, wanted: Hold, now: UnixNanos) -> Cluster {
     change(view, rows, |cluster| {
         if wanted.since.is_some() {

@@ -1,4 +1,4 @@
-//! Records how far the visibility indexes have been built.
+//! Records the progress of the job `indexing`, which builds new visibility indexes for existing runs after an upgrade.
 
 use bristlecone_proto::node::IndexProgress;
 use bristlecone_proto::record::Cluster;
@@ -10,12 +10,15 @@ use bristlecone_storage::state::keys::{Key, META_SLOT, SLOTS};
 use super::MetaView;
 use crate::put_row::PutRow;
 
-/// Saves the position of the build, and lets searches use the indexes once all slots have them. It never goes back.
+/// Saves the position of the build, and lets searches use the indexes once all slots have them. Ignores a position that
+/// is behind the saved position.
 pub(super) fn record_progress(view: &MetaView, rows: &mut BatchBuilder, progress: IndexProgress, now: UnixNanos) {
-    let (cluster, IndexProgress { version, next_slot }) = (&view.cluster, progress);
+    let cluster = &view.cluster;
+    let IndexProgress { version, next_slot } = progress;
     if version <= cluster.index_version || next_slot <= cluster.index_built_slots {
         return;
     }
+
     let mut cluster = Cluster {
         index_built_slots: next_slot,
         ..cluster.clone()

@@ -4,10 +4,10 @@
 //! A job runs while this node leads the meta group. Its future is dropped as soon as the leader or the term changes, or
 //! a hold begins that [pauses it](Job::runs_while_held). So a job must be safe to cancel at every `await`, and keep its
 //! progress where the next leader finds it. A deposed leader may not know yet that it was deposed, so every write must
-//! also be safe beside those of the next leader.
+//! also be safe while the next leader runs the same job.
 //!
-//! The runner has no timer except the pause after a failure, and sends no messages. The outcomes are in memory only,
-//! and outlast the leadership.
+//! The runner sends no messages, and its only timer is the pause after a failure. Outcomes are kept in this node's
+//! memory, and remain there after the node loses leadership.
 
 #[cfg(test)]
 mod tests;
@@ -40,7 +40,7 @@ pub enum Job {
     Backup,
     /// Removes the data of deleted namespaces.
     NamespaceDeletion,
-    /// Counts the earlier runs of new workflow limits.
+    /// Counts the runs that were already open when a workflow limit was set.
     WorkflowLimits,
     /// Propagates routing changes, and detects that versions have drained.
     WorkerDeployments,
@@ -52,8 +52,8 @@ pub enum Job {
     Indexing,
 }
 
-/// The result of a job's work. The error is a message for those who may read the cluster's status. It may name
-/// namespaces and workflows, but must not contain payloads or credentials.
+/// The result of a job's work. The error is shown to anyone who may read the cluster's status. It may name namespaces
+/// and workflows, but must not contain payloads or credentials.
 pub type Outcome = Result<(), String>;
 
 /// The work of one [`Job`]. The runner alternates between [`LeaderJob::pass`] and [`LeaderJob::wait`].
@@ -63,7 +63,7 @@ pub trait LeaderJob: Send + 'static {
 
     /// Does the work that is due, if any. After an error, the runner pauses and calls this again.
     ///
-    /// A pass whose parts fail and retry independently reports them with [`Jobs::record`] while it runs.
+    /// If a pass consists of parts that fail and retry independently, it reports their outcomes with [`Jobs::record`].
     fn pass(&mut self) -> impl Future<Output = Outcome> + Send;
 
     /// Waits after a successful pass until the next one is due.
@@ -116,7 +116,7 @@ impl Job {
         }
     }
 
-    /// Returns whether the job runs in a held cluster. Only those do that protect its data without changing it.
+    /// Returns whether the job runs in a held cluster. This is true only of jobs that protect data without changing it.
     pub const fn runs_while_held(self) -> bool {
         match self {
             Self::Placement | Self::Backup => true,
@@ -129,7 +129,7 @@ impl Job {
         }
     }
 
-    /// Returns whether the job's failures cause warnings of their own, which make a general one redundant.
+    /// Returns whether the job reports its failures in specific warnings, so that the generic warning is not needed.
     pub const fn has_own_warnings(self) -> bool {
         match self {
             Self::Backup | Self::Migrations | Self::Exports => true,
@@ -172,13 +172,14 @@ impl Jobs {
         }
     }
 
-    /// Runs `work` whenever it is this node's turn. Never completes.
+    /// Runs `work` whenever this node leads the meta group and no hold pauses the job. Never completes.
     pub fn run<W: LeaderJob>(&self, mut work: W) -> BoxFuture<'static, ()> {
         let jobs = self.clone();
         Box::pin(async move {
             loop {
                 work.reset();
                 let term = jobs.wait_for(W::JOB, |term| term).await;
+
                 jobs.set_running(W::JOB, true);
                 tokio::select! {
                     biased;
@@ -195,6 +196,7 @@ impl Jobs {
         let now = Some(timestamp(self.clock.wall()));
         let mut records = self.records.lock();
         let Record { status, failing_since } = records.entry(job).or_default();
+
         match outcome {
             Ok(()) => {
                 status.last_success_time = now;
@@ -207,7 +209,9 @@ impl Jobs {
                 }
             }
             Err(reason) => {
-                let printable = reason.chars().map(|it| if it.is_control() { ' ' } else { it });
+                let printable = reason
+                    .chars()
+                    .map(|character| if character.is_control() { ' ' } else { character });
                 status.last_error_time = now;
                 status.last_error = printable.take(ERROR_CHARS_MAX).collect();
                 failing_since.get_or_insert_with(|| {
@@ -218,7 +222,8 @@ impl Jobs {
         }
     }
 
-    /// Describes how far a job's current work has come. It is empty if there is none. See [`Outcome`] for its content.
+    /// Sets the text that describes a job's progress. Pass an empty text if the job is idle. The text is subject to the
+    /// same rules as the error of an [`Outcome`].
     pub fn set_progress(&self, job: Job, progress: &str) {
         self.records.lock().entry(job).or_default().status.progress = progress.chars().take(ERROR_CHARS_MAX).collect();
     }
@@ -251,7 +256,8 @@ impl Jobs {
         }
     }
 
-    /// Waits until `find` returns something. It gets the term while this node should run `job`, and otherwise `None`.
+    /// Waits until `find` returns `Some`. Its argument is the Raft term while this node should run `job`, and otherwise
+    /// `None`.
     async fn wait_for<T>(&self, job: Job, find: impl Fn(Option<u64>) -> Option<T>) -> T {
         let mut view = self.view.clone();
         let mut leadership = self.leadership.clone();
@@ -262,6 +268,7 @@ impl Jobs {
             if let Some(found) = find((is_local && !is_paused && !is_stopped).then_some(term)) {
                 return found;
             }
+
             tokio::select! {
                 biased;
                 _ = leadership.changed(), if !is_stopped => {}

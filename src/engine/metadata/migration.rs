@@ -1,10 +1,11 @@
 //! The rules for a namespace's migration from or to Temporal; see `docs/internals/migration.md`.
 //!
 //! # Contract
-//! The phase decides who owns the namespace, so one Raft entry transfers the ownership. A job's change names the
-//! attempt that it belongs to, and is `ABORTED` once that has ended: a deposed leader cannot commit a cutover that its
-//! successor has rolled back. Every change is idempotent.
+//! The migration's phase determines which side owns the namespace, so a single Raft entry transfers the ownership. Each
+//! change from a background job carries the number of its attempt, and fails with `ABORTED` if that attempt has ended.
+//! So a deposed leader cannot commit a cutover that the next leader has rolled back. Every change is idempotent.
 
+use bristlecone_proto::Required;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::{Cutover, Migration, Phase, Verification, finding};
 use bristlecone_proto::node::migration_change::{Advance, Begin, Kind};
@@ -22,7 +23,7 @@ use super::decide::{known_namespace, put_named, put_namespace, put_next_version}
 use super::{DELETED_INFIX, Meta, MetaView, endpoints};
 use crate::put_row::PutRow;
 
-/// The most findings that a migration stores.
+/// Maximum number of findings (problems and notes for the operator) that a migration stores.
 pub const FINDINGS_MAX: usize = 20;
 /// The most namespaces that may be copied at the same time. One node does the copying for all of them.
 const COPIES_MAX: usize = 8;
@@ -48,7 +49,7 @@ impl Meta {
         let reply = self
             .call(meta_call::Kind::Migration(Box::new(change)), deadline)
             .await?;
-        Ok(reply.namespace.unwrap_or_default())
+        Ok(reply.namespace.required("MetaReply.namespace")?)
     }
 }
 
@@ -64,15 +65,21 @@ pub(super) fn change(
         Kind::BeginRestore(namespace) => return begin_restore(view, rows, namespace, now),
         kind => kind,
     };
+
     let known = known_namespace(view, &change.namespace_id)?;
     if known.deleted.is_some() {
         return Err(reply::namespace_not_found(&known.name));
     }
+
     let mut namespace = known.clone();
     match kind {
         Kind::BeginExport(wanted) => begin_export(view, &mut namespace, wanted, now)?,
         Kind::StopForwarding(_) => return stop_forwarding(view, rows, namespace, now),
-        Kind::EndRestore(_) => namespace.migration = namespace.migration.filter(|it| it.phase() != Phase::Restoring),
+        Kind::EndRestore(_) => {
+            namespace.migration = namespace
+                .migration
+                .filter(|migration| migration.phase() != Phase::Restoring);
+        }
         Kind::Settings(settings) => {
             if !namespace.migration_phase().is_importing() {
                 return Err(superseded());
@@ -87,7 +94,7 @@ pub(super) fn change(
                 kind,
                 now,
             )?;
-            // The version stays, so that progress reports do not make an update of the namespace fail.
+            // Keep the record's version, so that progress reports do not conflict with updates of the namespace.
             if namespace != known {
                 rows.put_row(
                     META_SLOT,
@@ -100,6 +107,7 @@ pub(super) fn change(
             return Ok(namespace);
         }
     }
+
     Ok(if namespace == known {
         namespace
     } else {
@@ -107,8 +115,8 @@ pub(super) fn change(
     })
 }
 
-/// Copies the current migration from the stored record `known` into its update `namespace`, which may have an older
-/// one.
+/// Copies the migration from the stored record `known` into the updated record `namespace`, whose own copy may be
+/// stale.
 ///
 /// # Errors
 /// `FAILED_PRECONDITION` for a deletion that would leave Temporal's side of a migration unfinished.
@@ -132,8 +140,8 @@ pub(super) fn discarded(rows: &mut BatchBuilder, mut namespace: Namespace, now: 
     put_next_version(rows, namespace);
 }
 
-/// Changes the record in a backup that is restored. The namespace may have moved since, so the new cluster must neither
-/// serve it nor call Temporal.
+/// Suspends a migration that was found in a restored backup. The namespace may have changed its owner since the backup
+/// was taken, so the restored cluster must neither serve it nor call Temporal.
 pub fn suspend(migration: &mut Migration, now: UnixNanos) {
     let phase = match migration.phase() {
         phase if phase.is_remote() => Phase::Suspended,
@@ -142,18 +150,21 @@ pub fn suspend(migration: &mut Migration, now: UnixNanos) {
         Phase::ExportUndoing => Phase::ExportStopped,
         _ => return,
     };
+
     migration.erase_credentials();
     migration.has_paused_schedules = false;
-    // A recovery may have lost copies from before these positions.
+    // A recovery may have lost runs that were already copied, so the copying must start from the beginning.
     if let Some(progress) = &mut migration.progress {
         progress.import_position = None;
         progress.export_position = None;
     }
+
     end_cutover(migration, "the cluster was restored from a backup".into(), now);
     enter(migration, phase, now);
 }
 
-/// Gives `namespace` the settings that a migration takes from Temporal. Archival is configured here.
+/// Copies the settings that a migration takes over from Temporal. Archival is not copied, because each cluster has its
+/// own archival configuration.
 pub fn copy_settings(namespace: &mut Namespace, source: Namespace) {
     namespace.description = source.description;
     namespace.owner_email = source.owner_email;
@@ -170,14 +181,16 @@ pub fn copy_settings(namespace: &mut Namespace, source: Namespace) {
     }
 }
 
-/// Creates the held namespace, or gives a migration that is under way new credentials and options.
+/// Creates the namespace, held until its cutover. If the migration is already under way, updates its credentials and
+/// options instead.
 fn begin(view: &MetaView, rows: &mut BatchBuilder, request: Begin, now: UnixNanos) -> Result<Namespace, Rejection> {
-    let mut source = request.namespace.unwrap_or_default();
+    let mut source = request.namespace.required("Begin.namespace")?;
     let wanted = Migration {
         remote_namespace: source.name.clone(),
         remote_namespace_id: source.id.clone(),
         ..*source.migration.take().unwrap_or_default()
     };
+
     let Some(known) = view.namespace_by_id(&source.id) else {
         source.migration = Some(first_attempt(view, None, wanted, Phase::Copying, now)?);
         source.version = 0;
@@ -187,6 +200,7 @@ fn begin(view: &MetaView, rows: &mut BatchBuilder, request: Begin, now: UnixNano
         replace(view, rows, &request.replaces, &source.name)?;
         return Ok(super::decide::create_namespace(rows, source));
     };
+
     let mut namespace = known.record.clone();
     let refuse = |problem: &str| {
         Err(reply::failed_precondition(format!(
@@ -195,9 +209,12 @@ fn begin(view: &MetaView, rows: &mut BatchBuilder, request: Begin, now: UnixNano
         )))
     };
     match namespace.migration.as_deref_mut() {
-        _ if known.is_deleted() => return refuse("has the same id, and has not been removed yet; retry later"),
-        // The source chooses the id. It must not get the forwarded calls of another namespace.
-        _ if known.record.name != source.name => return refuse("has the same id, but another name"),
+        _ if known.is_deleted() => {
+            return refuse("has the same id as the source. It is deleted, but has not been removed yet; retry later");
+        }
+        // The source cluster chooses the id. It must not be able to receive another namespace's forwarded calls by
+        // reusing that namespace's id.
+        _ if known.record.name != source.name => return refuse("has the same id as the source, but another name"),
         Some(migration) if migration.phase().is_importing() => {
             migration.endpoint = wanted.endpoint;
             migration.options = wanted.options;
@@ -264,7 +281,10 @@ fn begin_restore(
         }
         Some(known) => Err(reply::plain(
             code::ALREADY_EXISTS,
-            format!("namespace {} has that id", known.record.name),
+            format!(
+                "cannot restore the namespace: namespace {} already has that id",
+                known.record.name
+            ),
         )),
         None => {
             let migration = Some(first_attempt(view, None, Migration::default(), Phase::Restoring, now)?);
@@ -281,7 +301,7 @@ fn begin_restore(
     }
 }
 
-/// Returns the record of a new migration, export or restore. `earlier` is the namespace's previous one.
+/// Returns the record of a new migration, export or restore. `earlier` is the namespace's previous migration, if any.
 fn first_attempt(
     view: &MetaView,
     earlier: Option<&Migration>,
@@ -298,6 +318,7 @@ fn first_attempt(
         let message = format!("{COPIES_MAX} namespaces are being migrated, which is the limit; finish one first");
         return Err(reply::plain(code::RESOURCE_EXHAUSTED, message));
     }
+
     Ok(Box::new(Migration {
         phase: phase.into(),
         attempt: earlier.map_or(0, |earlier| earlier.attempt) + 1,
@@ -328,6 +349,7 @@ fn stop_forwarding(
         return Err(reply::failed_precondition(message));
     }
     endpoints::check_no_target(view, &namespace.id)?;
+
     migration.erase_credentials();
     namespace.migration = Some(migration);
     namespace.set_state(NamespaceState::Deleted);
@@ -390,6 +412,7 @@ fn request_cutover(migration: &mut Migration, wanted: Cutover, now: UnixNanos) -
     if matches!(migration.phase(), Phase::Watching | Phase::Completed) {
         return Ok(());
     }
+
     let wanted = Cutover {
         number: migration.cutover.as_ref().map_or(0, |last| last.number) + 1,
         ..wanted
@@ -416,13 +439,14 @@ fn seal_without_temporal(migration: &mut Migration, wanted: Cutover, now: UnixNa
         Phase::Sealed if migration.is_without_temporal() => return Ok(()),
         Phase::Copying if !is_failing => {
             return Err(reply::failed_precondition(
-                "Temporal responds; run a normal cutover, which loses nothing",
+                "cannot cut over without Temporal while Temporal responds; run a normal cutover, which loses nothing",
             ));
         }
         // A backup of an aborted migration has no progress, and at most a part of the copy.
         Phase::Copying | Phase::Suspended if migration.progress.is_some() => {}
         _ => return Err(wrong_phase(migration, "cut over")),
     }
+
     migration.attempt += 1;
     migration.cutover = Some(Cutover {
         attempts: 1,
@@ -471,20 +495,21 @@ fn advance(migration: &mut Migration, attempt: u64, step: Advance, now: UnixNano
     if (migration.phase(), migration.attempt) != (from, attempt) || !from.leads_to(to) {
         return Err(superseded());
     }
+
     migration.attempt = next_attempt;
-    if let Some(cutover) = migration
-        .cutover
-        .as_mut()
-        .filter(|_| from.pauses_writes() && !to.pauses_writes())
+    if from.pauses_writes()
+        && !to.pauses_writes()
+        && let Some(cutover) = &mut migration.cutover
     {
         cutover.pause = cutover.paused.map(|since| duration(now.saturating_sub(nanos(&since))));
     }
+
     match to {
         Phase::Preparing => {
             let cutover = migration
                 .cutover
                 .as_mut()
-                .filter(|it| it.finished.is_none())
+                .filter(|cutover| cutover.finished.is_none())
                 .ok_or_else(superseded)?;
             cutover.attempts += 1;
             migration.has_paused_schedules = true;
@@ -495,7 +520,8 @@ fn advance(migration: &mut Migration, attempt: u64, step: Advance, now: UnixNano
             migration.takeover_time = now;
             // Temporal's schedules stay paused permanently.
             migration.has_paused_schedules = false;
-            // From now on, a direct write is one that this cluster lacks.
+            // Discard the earlier problems, so that new ones stand out: from now on, a write that goes directly to
+            // Temporal is missing from this cluster.
             migration
                 .findings
                 .retain(|finding| finding.kind() == finding::Kind::Note);
@@ -519,11 +545,10 @@ fn end_cutover(migration: &mut Migration, failure: String, now: UnixNanos) {
 fn enter(migration: &mut Migration, phase: Phase, now: UnixNanos) {
     migration.set_phase(phase);
     migration.changed = Some(timestamp(now));
-    let is_over = !phase.is_importing();
-    if let Some(asked) = migration
-        .verification
-        .as_mut()
-        .filter(|asked| is_over && asked.finished.is_none())
+
+    if !phase.is_importing()
+        && let Some(asked) = &mut migration.verification
+        && asked.finished.is_none()
     {
         asked.finished = Some(timestamp(now));
         asked.failure = "the copying has ended".into();
@@ -545,7 +570,10 @@ fn wrong_phase(migration: &Migration, action: &str) -> Rejection {
 }
 
 fn superseded() -> Rejection {
-    reply::plain(code::ABORTED, "the migration is no longer in that phase or attempt")
+    reply::plain(
+        code::ABORTED,
+        "the change is out of date: the migration is no longer in that phase or attempt",
+    )
 }
 
 #[cfg(test)]

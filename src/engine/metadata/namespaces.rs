@@ -1,8 +1,8 @@
 //! The namespaces of a view, indexed by id and by name.
 //!
 //! # Contract
-//! Views share one set until a namespace changes. The indexes are divided into buckets by hash, and such a change
-//! copies only the buckets that it touches. The order by name is computed when it is first needed.
+//! Successive views share the same set of namespaces until a namespace changes. The indexes are divided into buckets by
+//! hash, so a change copies only the buckets that it touches. The list sorted by name is computed on first use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
@@ -133,7 +133,12 @@ impl Namespaces {
     fn unshared_ids<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a str> {
         self.by_id
             .iter()
-            .filter(move |&(number, bucket)| !other.by_id.get(number).is_some_and(|it| Arc::ptr_eq(it, bucket)))
+            .filter(move |&(number, bucket)| {
+                !other
+                    .by_id
+                    .get(number)
+                    .is_some_and(|other_bucket| Arc::ptr_eq(other_bucket, bucket))
+            })
             .flat_map(|(_, bucket)| bucket.keys().map(|id| &**id))
     }
 }

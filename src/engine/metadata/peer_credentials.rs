@@ -1,8 +1,8 @@
 //! Decides changes to join tokens, and records the progress of a CA rotation. Pure.
 //!
 //! # Contract
-//! The metadata never holds a CA's key, only how far each member has come. The members do the work
-//! (`node/peer_tls/rotation.rs`). Their reports may be lost, repeated or delayed.
+//! The metadata never holds a CA's private key, only the stage of the rotation that each member has reached. The
+//! members carry out the rotation (`node/peer_tls/rotation.rs`). Their reports may be lost, repeated or delayed.
 //!
 //! The members that take part in a rotation are fixed when it starts, and no node joins until it is complete. Removing
 //! a member lets the rotation continue without it.

@@ -7,14 +7,15 @@
 //! only once that leader reports the result. A shard that is splitting is left as it is, unless the split is
 //! stuck and a voter is missing, leaving, full or not working.
 //!
-//! Each round takes these steps in order, and a freeze leaves only the first and the replacement of leaders:
+//! Each round plans the following, in order. While an operator has frozen placement, only step 1 and the replacement of
+//! leaders take place.
 //! 1. The moves that replace a leaving, lost or full voter, or reach the replication factor (`moves.rs`, `rebuild.rs`).
 //! 2. Splits (`sizing.rs`), which move no rows, and make the later moves smaller.
 //! 3. The moves that improve the spread over regions and zones (`spread.rs`), relieve a disk, or even out the slots.
 //! 4. The preferred leaders (`leaders.rs`).
 //!
-//! Applying the changes repeatedly converges, because steps 3 and 4 take only strict improvements. No move takes a disk
-//! to where its node stops work (`space.rs`).
+//! Repeated rounds converge, because steps 3 and 4 make only strict improvements. No move fills a disk so far that its
+//! node would stop accepting work (`space.rs`).
 
 mod forecast;
 mod leaders;

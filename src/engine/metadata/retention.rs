@@ -1,9 +1,13 @@
-//! Tracks the former settings that protect closed runs during the grace period of a retention (`grace.rs`).
+//! Remembers a namespace's previous retention and archival settings during the grace period after a change
+//! (`grace.rs`), so that a mistaken change does not delete closed runs immediately.
 //!
 //! # Contract
-//! A namespace's record always has the configured settings. Its [`RetentionGrace`] has, for each shortened outcome, the
-//! longest retention since the period began. Setting that retention again undoes the change. Runs may still be waiting
-//! for archival when it is turned off, so no run expires after that change.
+//! The namespace's record always holds the new settings. For each outcome (such as completed or failed) whose retention
+//! was shortened, its [`RetentionGrace`] holds the longest retention since the grace period began. Setting that
+//! retention again undoes the change.
+//!
+//! When archival is turned off, some runs may still be waiting to be archived. So no run expires during the grace
+//! period of that change.
 
 use std::collections::BTreeMap;
 
@@ -83,8 +87,8 @@ pub fn follow_change(before: &Namespace, after: &mut Namespace) -> bool {
         is_shortened |= was_on && is_off;
         *is_pending = (*is_pending || was_on) && is_off;
     }
-    after.retention_grace =
-        Some(grace).filter(|it| !it.periods.is_empty() || it.archived_history || it.archived_visibility);
+    let protects_runs = !grace.periods.is_empty() || grace.archived_history || grace.archived_visibility;
+    after.retention_grace = protects_runs.then_some(grace);
     is_shortened
 }
 

@@ -13,7 +13,7 @@ use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::rules::v1::workflow_rule_action::Variant;
 use bristlecone_proto::temporal::api::rules::v1::workflow_rule_spec::Trigger;
 use bristlecone_proto::time::{nanos, timestamp};
-use bristlecone_proto::{Message, record};
+use bristlecone_proto::{Message, Required, record};
 use bristlecone_query::{Expr, Literal, Operator, Query, Test, parse_datetime};
 use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::BatchBuilder;
@@ -38,7 +38,7 @@ pub fn create(
     now: UnixNanos,
 ) -> Result<record::Namespace, Rejection> {
     let mut namespace = known_namespace(view, &create.namespace_id)?;
-    let mut created = create.rule.unwrap_or_default();
+    let mut created = create.rule.required("CreateRule.rule")?;
     let rule = created.rule.get_or_insert_default();
     rule.create_time = Some(timestamp(now));
     let id = rule.spec.as_ref().map(|spec| spec.id.clone()).unwrap_or_default();

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
-use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::members::ask_members;
 use bristlecone_base::node_health::quorum::LostQuorums;
 use bristlecone_base::single_flight::SingleFlight;
+use bristlecone_config::DynamicConfig;
 use bristlecone_proto::backup::Takeover;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{Done, MetaCall, MetaReply, meta_call, request, response};
@@ -311,7 +311,7 @@ impl Meta {
             rejection = self.lost_quorums.wait(META_GROUP) => rejection,
             outcome = work => return Ok(outcome),
         };
-        // Background tasks retry at once, and must not spin.
+        // Background tasks retry immediately, so this pause keeps them from spinning.
         tokio::time::sleep(RETRY_PAUSE).await;
         Err(rejection)
     }
@@ -334,10 +334,12 @@ impl Meta {
                 Ok(reply) => return Ok(reply),
                 Err(ChangeError::Rejected(rejection)) => return Err(rejection),
                 Err(ChangeError::Unknown) => {
-                    return Err(unavailable("the outcome of the cluster metadata change is unknown"));
+                    return Err(unavailable(
+                        "the outcome of the cluster metadata change is unknown; check whether it took effect",
+                    ));
                 }
                 Err(ChangeError::NotLeader) if retries.has_next() => retries.pause().await,
-                Err(ChangeError::NotLeader) => return Err(unavailable("the cluster's metadata has no leader")),
+                Err(ChangeError::NotLeader) => return Err(unavailable("the cluster's metadata has no leader; retry")),
             }
         }
     }
@@ -353,7 +355,9 @@ impl Meta {
             Err(ChangeError::NotLeader) => response::Kind::NotLeader(bristlecone_proto::node::NotLeader {
                 node_id: self.group.leadership().borrow().leader.unwrap_or(0),
             }),
-            Err(ChangeError::Unknown) => response::Kind::Failed(unavailable("the outcome is unknown")),
+            Err(ChangeError::Unknown) => response::Kind::Failed(unavailable(
+                "the cluster metadata change was not confirmed, so the outcome is unknown",
+            )),
         }
     }
 

@@ -40,7 +40,7 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -
                 .map_or(0, |known| known.record.encoded_len());
             let is_deleted = matches!(namespace.state(), NamespaceState::Deleted | NamespaceState::SoftDeleted);
             // A migration must be able to end. Its own record has limits.
-            let of_migration = |it: &Namespace| it.migration.as_ref().map_or(0, Message::encoded_len);
+            let of_migration = |namespace: &Namespace| namespace.migration.as_ref().map_or(0, Message::encoded_len);
             let migration_before = view
                 .namespace_by_id(&namespace.id)
                 .map_or(0, |known| of_migration(&known.record));
@@ -92,7 +92,7 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -
     let deleted = changed
         .namespace
         .iter()
-        .flat_map(|it| view.deleted_namespaces(&it.name));
+        .flat_map(|namespace| view.deleted_namespaces(&namespace.name));
     let owners = owner.into_iter().flat_map(|id| view.namesakes(id));
     let owners: BTreeSet<&str> = owners.chain(deleted.map(|entry| entry.record.id.as_str())).collect();
     let mut own = weight;

@@ -1,12 +1,14 @@
-//! Records the intent to split a shard, and publishes the halves once the shard has been split.
+//! The metadata's part of a shard split. It first records an *intent* to split. The shard's leader then carries out the
+//! split, and finally both halves are published in the shard map.
 //!
 //! # Contract
-//! - An intent names the child and the cut for one generation of a shard. It is never withdrawn, so a leader may act on
-//!   it however stale its view is. Until it is finished, a move may only replace a voter that is missing, full or
-//!   not working, or take a replica from a leaving node. Both halves continue such a move.
-//! - The shard's log decides when the split happens (`shard::split`). Until the map follows, the parent's record stands
-//!   for both halves, which are on the same nodes.
-//! - One entry replaces the intent with both halves, so every view gives each slot to exactly one shard.
+//! - An intent applies to one generation of a shard. It names the new shard (the *child*) and the child's first slot
+//!   (the *cut*). It is never canceled, so a leader may act on it even if its metadata is stale.
+//! - Until the split is finished, a move may only replace a voter that is missing, full or not working, or take a
+//!   replica from a leaving node. Both halves continue such a move.
+//! - The split happens at an entry in the shard's own log (`shard::split`). Until the shard map is updated, the
+//!   parent's record describes both halves, which are on the same nodes.
+//! - One Raft entry replaces the intent with both halves, so every view assigns each slot to exactly one shard.
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::member::State;
@@ -18,7 +20,8 @@ use bristlecone_storage::state::keys::{Key, META_SLOT};
 use super::view::MetaView;
 use crate::put_row::PutRow;
 
-/// Maximum number of shards in a cluster. There is no merge, and every list and backup cut involves every shard.
+/// Maximum number of shards in a cluster. Shards cannot be merged, and every list query and restore point involves all
+/// of them.
 pub const SHARDS_MAX: usize = 256;
 
 /// Returns the slot at which `shard` would be cut now.
@@ -31,6 +34,7 @@ pub fn cut_of(view: &MetaView, shard: &Shard) -> Result<u32, Rejection> {
         .shards()
         .map(|other| 1 + usize::from(other.current_split.is_some()))
         .sum();
+
     let reason = if shard.current_split.is_some() {
         "it is being split already".to_string()
     } else if slots < 2 {
@@ -48,14 +52,15 @@ pub fn cut_of(view: &MetaView, shard: &Shard) -> Result<u32, Rejection> {
     )))
 }
 
-/// Records the intent to split a shard, provided that the stored version is that of `expected`. It changes nothing if
-/// that generation is being split, or has been.
+/// Records the intent to split a shard, provided that its record still has the version of `expected`. Does nothing if
+/// that generation of the shard is already being split, or has been split.
 pub(super) fn begin(view: &MetaView, rows: &mut BatchBuilder, expected: &Shard) -> Result<(), Rejection> {
     let group = expected.group_id;
     let known = known_shard(view, expected.group_id)?;
     if known.generation > expected.generation || known.current_split.is_some() {
         return Ok(());
     }
+
     let cut = cut_of(view, known)?;
     if known.version != expected.version {
         return Err(reply::plain(
@@ -63,6 +68,7 @@ pub(super) fn begin(view: &MetaView, rows: &mut BatchBuilder, expected: &Shard) 
             format!("shard {group} was changed concurrently; retry"),
         ));
     }
+
     let child_group_id = view.cluster.next_group_id;
     rows.put_row(
         META_SLOT,
@@ -82,10 +88,12 @@ pub(super) fn begin(view: &MetaView, rows: &mut BatchBuilder, expected: &Shard) 
     Ok(())
 }
 
-/// Publishes both halves, unless that has been done. The caller has applied the split of `parent`'s generation.
+/// Publishes both halves in the shard map. Idempotent. The caller must have applied the split of `parent`'s generation.
 pub(super) fn finish(view: &MetaView, rows: &mut BatchBuilder, parent: &Shard) -> Result<(), Rejection> {
     let known = known_shard(view, parent.group_id)?;
-    if let Some(Split { child_group_id, cut }) = known.current_split.filter(|_| known.generation == parent.generation) {
+    if known.generation == parent.generation
+        && let Some(Split { child_group_id, cut }) = known.current_split
+    {
         let half = Shard {
             generation: known.generation + 1,
             current_split: None,
@@ -97,7 +105,8 @@ pub(super) fn finish(view: &MetaView, rows: &mut BatchBuilder, parent: &Shard) -
     Ok(())
 }
 
-/// Returns the upper half of `parent`. It has no pins, or one move by an operator would come to pin many shards.
+/// Returns the upper half of `parent`. The child does not inherit the pins that protect an operator's manual moves.
+/// Otherwise, a single manual move would pin more shards with every split.
 pub(super) fn child_of(parent: &Shard, Split { child_group_id, cut }: Split) -> Shard {
     Shard {
         group_id: child_group_id,
@@ -108,8 +117,8 @@ pub(super) fn child_of(parent: &Shard, Split { child_group_id, cut }: Split) -> 
     }
 }
 
-/// Rejects a replacement of a shard's record that would interfere with a split. One that is based on another version
-/// passes, because its compare-and-set fails.
+/// Rejects a replacement of a shard's record that would interfere with a split. A replacement that is based on another
+/// version of the record is not checked, because its compare-and-set will fail anyway.
 pub(super) fn check_replacement(view: &MetaView, shard: &Shard) -> Result<(), Rejection> {
     let Some(known) = view
         .shard(shard.group_id)
@@ -117,6 +126,7 @@ pub(super) fn check_replacement(view: &MetaView, shard: &Shard) -> Result<(), Re
     else {
         return Ok(());
     };
+
     let dropped = shard.current_move.filter(|current| current.target == 0);
     let can_wait = dropped.is_some_and(|current| view.state_of(current.source) != State::Leaving);
     if known.current_split == shard.current_split && (known.current_split.is_none() || !can_wait) {
@@ -187,9 +197,15 @@ mod tests {
         for call in [&finish, &begin, &begin, &finish, &finish, &begin] {
             view = apply(&view, call.clone()).expect("accepted");
         }
-        let halves = view
-            .shards()
-            .map(|it| (it.group_id, it.generation, it.first_slot, it.end_slot, it.current_split));
+        let halves = view.shards().map(|shard| {
+            (
+                shard.group_id,
+                shard.generation,
+                shard.first_slot,
+                shard.end_slot,
+                shard.current_split,
+            )
+        });
         assert_eq!(Vec::from_iter(halves), [(2, 2, 0, 512, None), (3, 2, 512, 1024, None)]);
         assert_eq!(
             [511, 512].map(|slot| view.shard_of(slot).map(|shard| shard.group_id)),

@@ -1,8 +1,8 @@
 //! Decides the rotation of the key that signs tokens.
 //!
 //! # Contract
-//! A rotation has two steps, because every node must accept the new key before any signs with it. The old key is
-//! accepted until it expires, so running activities can still report.
+//! A rotation has two steps, because every node must accept the new key before any node signs with it. The old key is
+//! accepted until it expires, so running activities can still report their results.
 
 use bristlecone_base::token::Tokens;
 use bristlecone_proto::entity::Rejection;
@@ -63,7 +63,12 @@ pub(super) fn change(
             expires: None,
             since: 0,
         }),
-        Some(_) if known.is_none() => return Err(reply::plain(code::ABORTED, "another rotation has begun; retry")),
+        Some(_) if known.is_none() => {
+            return Err(reply::plain(
+                code::ABORTED,
+                "another rotation of the token key has begun; retry",
+            ));
+        }
         Some(keep) => {
             let end = now.saturating_add(duration_nanos(Some(&keep)));
             let since = std::mem::replace(&mut cluster.token_key_since, now);

@@ -1,8 +1,8 @@
 //! This node's copy of the cluster metadata, decoded and indexed.
 //!
 //! # Contract
-//! A view is immutable, and each change produces a new one. For namespaces, the view is authoritative as of its index.
-//! For a shard's leader and slots, it is only a hint, because each shard decides those itself.
+//! A view is immutable, and each change produces a new view. Its namespaces are authoritative as of its log index. Its
+//! shard leaders and slot ranges are only hints, because each shard's own Raft group decides them.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -107,7 +107,7 @@ impl MetaView {
                 Op::Put { key, value } => view.put(key, value)?,
                 Op::Delete { key } | Op::SingleDelete { key } => view.delete(key)?,
                 Op::DeleteRange { .. } => anyhow::bail!("unexpected range deletion in the meta group"),
-                Op::Add { .. } => anyhow::bail!("metadata has no counters"),
+                Op::Add { .. } => anyhow::bail!("unexpected counter update in the meta group"),
             }
         }
         Ok(view)
@@ -235,8 +235,11 @@ impl MetaView {
     /// Like [`MetaView::shard`], but for the child of a split in progress returns its parent, which has the same nodes.
     pub fn shard_or_parent(&self, group_id: u64) -> Option<&Arc<record::Shard>> {
         let parent = || {
-            self.shards()
-                .find(|it| it.current_split.is_some_and(|split| split.child_group_id == group_id))
+            self.shards().find(|shard| {
+                shard
+                    .current_split
+                    .is_some_and(|split| split.child_group_id == group_id)
+            })
         };
         self.shard(group_id).or_else(parent)
     }

@@ -1,4 +1,7 @@
 //! Lists the dirty markers of a namespace on all shards.
+//!
+//! A *dirty marker* is a row which says that an entity must be copied from Temporal again. A migration lists the
+//! markers to find the work that remains.
 
 use std::ops::{ControlFlow, Range};
 
@@ -20,12 +23,12 @@ use crate::routing::fan_out::{divide, fan_out, owned_slots};
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 impl MigrationScanner {
-    /// Returns up to `limit` dirty markers that follow that of the entity `after`, or the first ones if that is empty.
-    /// They are in the order of their slots, and then of their ids. The page's `count` is the number of all that
-    /// follow, or at least `count_max` if there are more.
+    /// Returns up to `limit` dirty markers, starting after the entity `after`, or from the beginning if `after` is
+    /// empty. They are in the order of their slots, and then of their ids. The page's `count` is the total number of
+    /// markers after that point, or at least `count_max` if there are more.
     ///
     /// Each shard reports every marker that was committed before this call and has not been cleared. A page may be
-    /// shorter than `limit` without being the last, which is empty.
+    /// shorter than `limit` even if more markers follow. Only an empty page marks the end.
     ///
     /// # Errors
     /// `UNAVAILABLE` if a shard has no leader or cannot read its store, or `DEADLINE_EXCEEDED`.
@@ -100,10 +103,8 @@ impl MigrationScanner {
 
     /// Reads the dirty markers of a shard that this node leads.
     pub async fn serve_dirty_markers(&self, list: ListDirtyMarkers) -> response::Kind {
-        let asked = list.slots.map(slots::of_message);
-        let first = asked.as_ref().map(|asked| asked.start);
-        let group_id = match self.router.confirm_leader(list.group_id, first).await {
-            Ok(shard) => shard.group.id(),
+        let (group_id, asked) = match self.router.confirm_leader_of_slots(list.group_id, list.slots).await {
+            Ok((shard, asked)) => (shard.group.id(), asked),
             Err(redirect) => return redirect,
         };
         let scanned = self.store.read(move |store| {

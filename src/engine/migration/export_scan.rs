@@ -1,8 +1,10 @@
-//! Lists the runs of a namespace for an export, and the state that their histories cannot carry.
+//! Scans the shards for an export to Temporal (`src/migrate`). It lists a namespace's runs, the state that is not in
+//! their histories, and the *blockers*: conditions that Temporal could not take over correctly.
 //!
 //! # Contract
-//! A shard's time never goes backwards, so a run that closes later never sorts before its slot's cursor. A caller that
-//! keeps the cursors therefore sees each closed run once, and the runs of one workflow id in the order of their closes.
+//! Closed runs are listed by close time, and the caller keeps a *cursor* with its position in each slot. A shard's time
+//! never goes backwards, so a run that closes later never sorts before its slot's cursor. A caller that keeps the
+//! cursors therefore sees each closed run once, and the runs of one workflow id in the order in which they closed.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -67,12 +69,12 @@ impl MigrationScanner {
         cursors: &BTreeMap<u32, Cursor>,
         deadline: Instant,
     ) -> Result<ScannedRuns> {
-        let namespace = self
-            .router
-            .meta()
-            .namespace_by_id(namespace_id)
-            .filter(|_| part == Part::Blockers)
-            .cloned();
+        let namespace = if part == Part::Blockers {
+            self.router.meta().namespace_by_id(namespace_id).cloned()
+        } else {
+            None
+        };
+
         let mut all = ScannedRuns::default();
         let take = |of_shard: ScannedRuns| -> Result<()> {
             all.runs.extend(of_shard.runs);
@@ -89,7 +91,7 @@ impl MigrationScanner {
                 cursors: cursors.map(|(slot, cursor)| (*slot, cursor.clone())).collect(),
                 search_attributes: namespace
                     .iter()
-                    .flat_map(|it| it.record.search_attributes.keys())
+                    .flat_map(|entry| entry.record.search_attributes.keys())
                     .cloned()
                     .collect(),
             };
@@ -106,7 +108,8 @@ impl MigrationScanner {
         deadline: Instant,
     ) -> Result<(Option<SlotRange>, ScannedRuns)> {
         let group_id = self.router.owner_of(first)?;
-        let (scan, serve) = (ScanRuns { group_id, ..scan }, |scan| self.serve_scan(scan));
+        let scan = ScanRuns { group_id, ..scan };
+        let serve = |scan| self.serve_scan(scan);
         match self
             .router
             .ask_leader(group_id, scan, request::Kind::ScanRuns, serve, deadline)
@@ -119,13 +122,8 @@ impl MigrationScanner {
 
     /// Scans a shard that this node leads.
     pub async fn serve_scan(&self, scan: ScanRuns) -> response::Kind {
-        let asked = scan.slots.map(slots::of_message);
-        let group_id = match self
-            .router
-            .confirm_leader(scan.group_id, asked.as_ref().map(|asked| asked.start))
-            .await
-        {
-            Ok(shard) => shard.group.id(),
+        let (group_id, asked) = match self.router.confirm_leader_of_slots(scan.group_id, scan.slots).await {
+            Ok((shard, asked)) => (shard.group.id(), asked),
             Err(redirect) => return redirect,
         };
         let scanned = self.store.read(move |store| {
@@ -188,7 +186,8 @@ impl Scan<'_> {
         let mut found = Vec::new();
         self.rows.scan(&range, Direction::Reverse, &mut |key, _| {
             if let Ok((_, Key::Index { close, start, run, .. })) = Key::parse(key) {
-                let (Reverse(time), run_id) = (if close == OPEN { start } else { close }, run.to_string());
+                let Reverse(time) = if close == OPEN { start } else { close };
+                let run_id = run.to_string();
                 if !cursor.run_ids.contains(&run_id) {
                     found.push((time, run_id));
                 }
@@ -213,15 +212,20 @@ impl Scan<'_> {
         };
         if id.kind() == EntityKind::Schedule {
             let schedule = loader::entity(self.rows, self.slot, &id)?.schedule;
-            scanned.schedule = schedule.as_ref().map(|it| record::Schedule::clone(&it.definition));
-            scanned.schedule_head = schedule.as_ref().map(|it| record::ScheduleHead::clone(&it.head));
+            scanned.schedule = schedule
+                .as_ref()
+                .map(|schedule| record::Schedule::clone(&schedule.definition));
+            scanned.schedule_head = schedule
+                .as_ref()
+                .map(|schedule| record::ScheduleHead::clone(&schedule.head));
         } else if listed.close_time.is_some() {
-            let head = loader::head(self.rows, self.slot, &run_id)?.ok_or_else(|| unreadable(&id, "no head"))?;
+            let head = loader::head(self.rows, self.slot, &run_id)?
+                .ok_or_else(|| unreadable(&id, "its head row is missing or corrupt"))?;
             scanned.next_event_id = head.next_event_id;
             scanned.skips_time = head.time_skipping.is_some();
             scanned.restored_time = head.restored_time;
             scanned.lacks_current_run =
-                loader::record(self.rows, self.slot, &id)?.is_none_or(|it| it.current_run_id.is_empty());
+                loader::record(self.rows, self.slot, &id)?.is_none_or(|record| record.current_run_id.is_empty());
         } else {
             let run = self.load(&id, &run_id)?;
             scanned.next_event_id = run.head.next_event_id;
@@ -322,7 +326,7 @@ impl Scan<'_> {
                         .head
                         .workflow_task
                         .as_ref()
-                        .and_then(|it| it.original_scheduled_time.or(it.scheduled_time));
+                        .and_then(|task| task.original_scheduled_time.or(task.scheduled_time));
                     timed.push((Kind::RunningWorkflowTask, first.as_ref().map_or(0, nanos)));
                 }
             }
@@ -333,7 +337,7 @@ impl Scan<'_> {
 
     fn has_removed_attribute(&self, attributes: Option<&SearchAttributes>) -> bool {
         let is_known = |name: &String| self.search_attributes.contains(name) || bristlecone_query::is_reserved(name);
-        attributes.is_some_and(|it| !it.indexed_fields.keys().all(is_known))
+        attributes.is_some_and(|attributes| !attributes.indexed_fields.keys().all(is_known))
     }
 
     /// Returns whether a run waits for a child from before a reset. That child reports to the run that was reset, and
@@ -402,15 +406,16 @@ fn add_blocker(found: &mut Vec<Blocker>, kind: Kind, encoded_id: &str, time: i64
     }
 }
 
-/// Returns by when the activity's next attempt must start, if its run has a timeout, or it has one that is not retried.
-/// Temporal measures both of the latter from the scheduled event.
+/// Returns the time by which the activity's next attempt must start. There is such a time if the run has a timeout, or
+/// if the activity has a schedule-to-start or schedule-to-close timeout. Temporal measures those two activity timeouts
+/// from the scheduled event.
 fn start_deadline(run: &Run, activity: &record::Activity) -> Option<(Kind, i64)> {
     let scheduled = nanos(&activity.first_scheduled_time.or(activity.scheduled_time)?);
     let own = [activity.schedule_to_start_timeout, activity.schedule_to_close_timeout];
     let of_run = run_expiration(run).map(|time| time.saturating_sub(scheduled));
     let timeout = own
         .iter()
-        .map(|it| duration_nanos(it.as_ref()))
+        .map(|timeout| duration_nanos(timeout.as_ref()))
         .chain(of_run)
         .filter(|timeout| *timeout > 0)
         .min()?;
@@ -437,7 +442,7 @@ fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
         .any(|callback| !matches!(&callback.variant, Some(Variant::Nexus(nexus)) if nexus.url.starts_with("http")));
     let has_relative_elsewhere = is_other(&run.started.parent_workflow_namespace_id)
         || run.children.iter().any(|(_, child)| is_other(&child.namespace_id));
-    // Temporal would measure this timeout from the first attempt, and fail the activity at once.
+    // Temporal would measure this timeout from the first attempt, and fail the activity immediately.
     let would_time_out = |activity: &record::Activity| {
         let to_start = duration_nanos(activity.schedule_to_start_timeout.as_ref());
         let to_close = duration_nanos(activity.schedule_to_close_timeout.as_ref());
@@ -451,7 +456,8 @@ fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
         (Kind::NexusOperation, !run.nexus_operations.is_empty()),
         (
             Kind::Session,
-            activities().any(|it| it.started_time.is_some() && it.activity_type == SESSION_ACTIVITY_TYPE),
+            activities()
+                .any(|activity| activity.started_time.is_some() && activity.activity_type == SESSION_ACTIVITY_TYPE),
         ),
         (Kind::Cron, !run.started.cron_schedule.is_empty()),
         (
@@ -459,7 +465,7 @@ fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
             run.started
                 .workflow_type
                 .as_ref()
-                .is_some_and(|it| it.name.starts_with(BATCH_JOB_TYPE)),
+                .is_some_and(|workflow_type| workflow_type.name.starts_with(BATCH_JOB_TYPE)),
         ),
         (Kind::TimeSkipping, run.head.time_skipping.is_some()),
         (Kind::OtherNamespace, has_local_caller || has_relative_elsewhere),
@@ -488,6 +494,10 @@ fn if_changed(activity: &record::Activity) -> Option<record::Activity> {
 
 fn family_timeout(run: &Run) -> Option<i64> {
     let has_family = run.started.parent_workflow_execution.is_some() || !run.children.is_empty();
+    if !has_family {
+        return None;
+    }
+
     let of_run = Some(duration_nanos(run.started.workflow_run_timeout.as_ref())).filter(|timeout| *timeout > 0);
     let of_chain = run
         .started
@@ -499,12 +509,12 @@ fn family_timeout(run: &Run) -> Option<i64> {
         .map(|timeout| run.start_time.saturating_add(timeout))
         .into_iter()
         .chain(of_chain);
-    times.min().filter(|_| has_family)
+    times.min()
 }
 
 fn unreadable(id: &EntityId, reason: &str) -> LoadError {
     LoadError::Corrupt(format!(
-        "a run of {:?} cannot be read ({reason}); delete it",
+        "a run of {:?} cannot be read ({reason}); delete that run so that the export can continue",
         id.business_id()
     ))
 }

@@ -1,11 +1,13 @@
-//! Sends copies and dirty markers to their entities (`src/machine/import.rs`).
+//! Writes runs, schedules and dirty markers to their shards, for migrations and restores (`src/migrate`). The state
+//! machine's side is `src/machine/import.rs`.
 //!
 //! # Contract
-//! A run of any size is sent in chunks, of which one is in memory at a time. An interrupted copy keeps what it has
-//! sent, and [`Router::inspect_import`] tells the next copier where to continue.
+//! A run of any size is sent in chunks, and only one chunk is in memory at a time. An interrupted copy keeps what it
+//! has sent, and [`Router::inspect_import`] tells the next copier where to continue.
 //!
-//! A `marker_counter` is the counter of the entity's dirty marker from before the source was read, or 0 if the marker
-//! was not read.
+//! A *dirty marker* says that an entity must be copied again, and has a counter that changes each time the entity is
+//! marked. `marker_counter` is the value that the copier saw before it read the source, or 0 if it did not read the
+//! marker. It lets the entity detect that a copy may already be out of date.
 
 use std::time::Duration;
 
@@ -124,7 +126,7 @@ impl Router {
         let import = copy(marker_counter, kind);
         let deadline = Instant::now() + INPUT_TIMEOUT;
         let send = || self.call(entity, import.clone(), deadline);
-        // Only an operator can make room, so the migration's status must say so at once.
+        // Only an operator can make room, so the migration's status must say so immediately.
         let is_retried = |rejection: &Rejection| reply::is_transient(rejection) && rejection.cause() != Cause::NoRoom;
         RETRY
             .begin()

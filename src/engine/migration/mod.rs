@@ -1,6 +1,7 @@
 //! The calls with which migrations, exports and restores read and write the shards.
 //!
-//! The jobs that make them are in `src/migrate`. This part is in the engine because any node may have to serve them.
+//! The jobs that make these calls are in `src/migrate`. The calls are in the engine because any node may have to serve
+//! them.
 
 mod dirty_markers;
 mod export_scan;

@@ -61,7 +61,7 @@ pub enum ErrorType {
     BadRequest,
     /// The caller has no valid credentials.
     Unauthenticated,
-    /// The caller lacks a permission.
+    /// The caller does not have a required permission.
     Unauthorized,
     /// The endpoint, service or operation does not exist.
     NotFound,
@@ -191,12 +191,10 @@ impl OperationError {
             .metadata
             .get(WRAPPER_KEY)
             .is_some_and(|value| value == "true");
-        let cause = self
-            .failure
-            .cause
-            .as_ref()
-            .filter(|_| is_wrapper)
-            .unwrap_or(&self.failure);
+        let cause = match self.failure.cause.as_deref() {
+            Some(cause) if is_wrapper => cause,
+            _ => &self.failure,
+        };
         let cause = failure::to_temporal(cause)?;
         if !self.is_canceled || matches!(cause.failure_info, Some(FailureInfo::CanceledFailureInfo(_))) {
             return Ok(cause);

@@ -1,4 +1,4 @@
-//! Converts between Temporal's failures, Nexus failures, and the JSON form of the latter.
+//! Converts between Temporal's failures, Nexus failures, and the JSON form of Nexus failures.
 //!
 //! A Nexus failure declares the format of its details in the metadata entry `type`. Temporal's failures travel as
 //! protobuf JSON in the details, except for handler failures, which the Nexus specification defines itself.
@@ -102,7 +102,8 @@ pub fn has_json_details(failure: &NexusFailure) -> bool {
 }
 
 fn check_chain(failure: &NexusFailure) -> Result<(), String> {
-    proto_json::check_values(std::iter::successors(Some(failure), |it| it.cause.as_deref()).map(|it| &it.details[..]))
+    let chain = std::iter::successors(Some(failure), |outer| outer.cause.as_deref());
+    proto_json::check_values(chain.map(|failure| &failure.details[..]))
 }
 
 /// Returns the retry override that a retry behavior stands for.
@@ -157,7 +158,7 @@ fn convert_chain(failure: &Failure, embeds_causes: bool) -> Result<NexusFailure,
             let rest = Failure {
                 source: failure.source.clone(),
                 encoded_attributes: failure.encoded_attributes.clone(),
-                cause: failure.cause.as_ref().filter(|_| embeds_causes).cloned(),
+                cause: if embeds_causes { failure.cause.clone() } else { None },
                 failure_info: info.clone(),
                 ..Failure::default()
             };
@@ -245,7 +246,7 @@ fn foreign_failure(failure: &NexusFailure, embeds_causes: bool) -> Failure {
     let original = NexusFailure {
         metadata: failure.metadata.clone(),
         details: failure.details.clone(),
-        cause: failure.cause.as_ref().filter(|_| embeds_causes).cloned(),
+        cause: if embeds_causes { failure.cause.clone() } else { None },
         ..NexusFailure::default()
     };
     with_info(FailureInfo::ApplicationFailureInfo(ApplicationFailureInfo {

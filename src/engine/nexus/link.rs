@@ -1,9 +1,10 @@
 //! Converts between Temporal's links, Nexus links (a URL and a type), and the `Nexus-Link` header.
 //!
-//! Links only help people navigate, so one that cannot be converted is dropped and does not fail the call.
+//! Links only help people navigate, so a link that cannot be converted is dropped and does not fail the call.
 
 use std::collections::BTreeMap;
 
+use bristlecone_proto::camel;
 use bristlecone_proto::temporal::api::common::v1::Link;
 use bristlecone_proto::temporal::api::common::v1::link::workflow_event::{
     EventReference, Reference, RequestIdReference,
@@ -131,7 +132,9 @@ fn format_link(link: &Variant) -> Option<NexusLink> {
             )
         }
         Variant::Workflow(to) => {
-            query.extend_pairs(Some(("reason", &to.reason)).filter(|_| !to.reason.is_empty()));
+            if !to.reason.is_empty() {
+                query.append_pair("reason", &to.reason);
+            }
             (
                 "Workflow",
                 [&to.namespace, &to.workflow_id, &to.run_id],
@@ -179,7 +182,7 @@ fn reference_parameters(reference: &Reference) -> BTreeMap<&'static str, String>
         ),
     };
     let name = event_type.as_str_name().trim_start_matches(EVENT_TYPE_PREFIX);
-    let event_type = bristlecone_machine::camel(name);
+    let event_type = camel(name);
     [("referenceType", kind.to_owned()), ("eventType", event_type)]
         .into_iter()
         .chain(id)

@@ -6,7 +6,8 @@
 //!
 //! A start or cancel request is a `temporal.api.nexus.v1.Request`. Its result is a [`Reply`] or a [`HandlerError`],
 //! whether the handler is a worker of this cluster ([`worker`]) or an HTTP server ([`client`]). [`server`] is the other
-//! side of [`client`]. An asynchronous operation ends with a [`Completion`], which its [`CompletionToken`] addresses.
+//! side of [`client`]. An asynchronous operation ends with a [`Completion`], whose [`CompletionToken`] identifies the
+//! operation.
 //!
 //! There are two kinds of failure and of link: Temporal's, which histories store, and those of the Nexus protocol,
 //! which are named [`NexusFailure`] and [`NexusLink`] here.

@@ -61,10 +61,12 @@ pub fn from_content(headers: &HeaderMap, body: Bytes) -> Result<Payload, Malform
     if content.is_empty() && body.is_empty() {
         return Ok(null());
     }
-    let media_type = content
-        .get("type")
-        .filter(|_| content.len() == 1)
-        .and_then(|text| text.parse::<Mime>().ok());
+
+    let media_type = if content.len() == 1 {
+        content.get("type").and_then(|text| text.parse::<Mime>().ok())
+    } else {
+        None
+    };
     if media_type
         .as_ref()
         .is_some_and(|media_type| media_type.essence_str() == WHOLE_PAYLOAD)

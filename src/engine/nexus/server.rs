@@ -183,11 +183,11 @@ fn failure_response(
     failure: &NexusFailure,
     request_headers: &HeaderMap,
 ) -> Response<Bytes> {
-    let sent = failure
-        .cause
-        .as_deref()
-        .filter(|_| !supports_failures(request_headers))
-        .unwrap_or(failure);
+    let sent = if supports_failures(request_headers) {
+        failure
+    } else {
+        failure.cause.as_deref().unwrap_or(failure)
+    };
     header::set_json(&mut headers);
     response(status, headers, failure::to_json(sent))
 }

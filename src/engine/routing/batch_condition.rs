@@ -1,4 +1,5 @@
-//! Carries the condition of a batch job's operation to the inputs that the operation's handler sends.
+//! Passes a batch job's condition to the router in a task-local variable. The job calls ordinary RPC handlers, and the
+//! router attaches the condition to each input that they send.
 
 use bristlecone_proto::entity::BatchCondition;
 

@@ -1,8 +1,9 @@
-//! Lists a namespace's quarantined entities and open circuit breakers. Neither is in the visibility index, because the
-//! affected runs take no steps.
+//! Lists a namespace's quarantined entities and open circuit breakers, for `ListBlockedWork`. The visibility index
+//! cannot answer this, because it is updated only when a run changes, and the affected runs do not change.
 //!
 //! # Contract
-//! Every slot is covered, or else the call fails. A shard seeks once in each slot, and stops after [`LISTED_MAX`] rows.
+//! The call fails unless the responses cover every slot. A shard seeks once in each slot, and stops after
+//! [`LISTED_MAX`] rows.
 
 use std::ops::{ControlFlow, Range};
 
@@ -54,16 +55,15 @@ impl NamespaceData {
 
     /// Lists the blocked work of a shard that this node leads.
     pub async fn serve_blocked_work(&self, list: ListBlockedWork) -> response::Kind {
-        let asked = list.slots.map_or(slots::ALL, slots::of_message);
-        let shard = match self.router.confirm_leader(list.group_id, Some(asked.start)).await {
-            Ok(shard) => shard,
+        let (shard, asked) = match self.router.confirm_leader_of_slots(list.group_id, list.slots).await {
+            Ok(confirmed) => confirmed,
             Err(redirect) => return redirect,
         };
         let group_id = shard.group.id();
         let open_circuits = shard.open_circuits.names(&list.namespace_id, LISTED_MAX);
         let scanned = self.store.read(move |store| {
             let view = store.view();
-            let Some(owned) = owned_slots(&*view, group_id, Some(asked))? else {
+            let Some(owned) = owned_slots(&*view, group_id, asked)? else {
                 return Ok(None);
             };
             scan_quarantined(&*view, owned, &list.namespace_id).map(Some)

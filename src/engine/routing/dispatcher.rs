@@ -9,10 +9,10 @@ mod undo;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::memory;
 use bristlecone_base::token::Tokens;
 use bristlecone_base::traces::{self, attribute};
+use bristlecone_config::DynamicConfig;
 use bristlecone_machine::context::NamespaceLookup;
 use bristlecone_proto::entity::{
     ActivityStarted, CompleteWorkflowTask, EntityId, HistoryPageToken, Poll, Quarantine, WorkflowTaskStarted,
@@ -33,7 +33,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     RespondWorkflowTaskCompletedResponse, StartActivityExecutionRequest, StartActivityExecutionResponse,
     StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
 };
-use bristlecone_proto::{EntityKind, Message, record};
+use bristlecone_proto::{EntityKind, Message, Required, record};
 use bristlecone_runtime::{Entropy, Tasks};
 use bristlecone_transport::PeerError;
 use bytes::Bytes;
@@ -140,7 +140,7 @@ impl TaskDispatcher {
         match delivered.task {
             deliver::Task::Activity(started) => Ok(Some(PollActivityTaskQueueResponse {
                 poller_scaling_decision: scaling(delivered.poller_delta),
-                ..self.activity_task(*started)
+                ..self.activity_task(*started)?
             })),
             deliver::Task::Workflow(_) | deliver::Task::Query(_) | deliver::Task::Nexus(_) => Ok(None),
         }
@@ -230,19 +230,19 @@ impl TaskDispatcher {
 
     async fn describe_on(&self, broker: u64, describe: DescribeQueue, deadline: Instant) -> Result<QueueDescription> {
         if broker == self.router.node_id() {
-            return Ok(self.queues.describe(describe));
+            return Ok(self.queues.describe(describe)?);
         }
         let describe = request::Kind::DescribeQueue(describe);
         match self.router.peers().ask(broker, describe, deadline).await {
             Ok(Some(response::Kind::Queue(description))) => Ok(description),
             Ok(_) => Err(unavailable(&format!(
-                "node {broker}, the task queue's broker, did not describe it; retry"
+                "cannot describe the task queue: its broker, node {broker}, sent an unexpected response; retry"
             ))),
             Err(error) => Err(peer_failure(&error)),
         }
     }
 
-    /// Returns whether any member is shutting down and has begun to withdraw from matching.
+    /// Returns whether any member is shutting down and has begun to withdraw its polls.
     pub fn is_member_departing(&self) -> bool {
         self.queues.is_member_departing()
     }
@@ -336,7 +336,7 @@ impl TaskDispatcher {
         let mut activity_tasks = Vec::with_capacity(completed.eager_activities.len());
         for started in completed.eager_activities {
             let started = self.with_scheduled(entity, started, deadline).await?;
-            activity_tasks.push(self.activity_task(started));
+            activity_tasks.push(self.activity_task(started)?);
         }
         Ok(RespondWorkflowTaskCompletedResponse {
             workflow_task,
@@ -353,9 +353,11 @@ impl TaskDispatcher {
         started: ActivityStarted,
         deadline: Instant,
     ) -> Result<ActivityStarted> {
-        let Some(token) = started.token.as_ref().filter(|_| started.scheduled.is_none()) else {
+        if started.scheduled.is_some() {
             return Ok(started);
-        };
+        }
+
+        let token = started.token.as_ref().required("ActivityStarted.token")?;
         let scheduled = match self
             .history
             .read_event(entity, &token.run_id, token.scheduled_event_id, deadline)
@@ -399,7 +401,7 @@ impl TaskDispatcher {
         Ok(match self.router.call(entity, request, deadline).await? {
             StandaloneStart::Queued(response) => *response,
             StandaloneStart::Eager(started) => {
-                let task = self.activity_task(*started);
+                let task = self.activity_task(*started)?;
                 let run_id = task.activity_run_id.clone();
                 StartActivityExecutionResponse {
                     run_id,
@@ -419,18 +421,14 @@ impl TaskDispatcher {
         batches: Vec<Bytes>,
         deadline: Instant,
     ) -> Result<PollWorkflowTaskQueueResponse> {
-        let run_id = started
-            .token
-            .as_ref()
-            .map(|token| token.run_id.clone())
-            .unwrap_or_default();
+        let token = started.token.as_ref().required("WorkflowTaskStarted.token")?;
         let first = started.first_event_id;
         let end = started.next_event_id;
         let events = if batches.is_empty() {
             self.history
                 .read_events(
                     entity,
-                    &run_id,
+                    &token.run_id,
                     first,
                     end,
                     PAGE_EVENTS,
@@ -444,6 +442,7 @@ impl TaskDispatcher {
                 next_event_id: 0,
             }
         };
+
         let delivery = WorkflowDelivery {
             started: Some(started.into()),
             events: Some(events),
@@ -457,18 +456,20 @@ impl TaskDispatcher {
         namespace: &record::Namespace,
         delivery: WorkflowDelivery,
     ) -> Result<PollWorkflowTaskQueueResponse> {
-        let token = delivery.started.as_ref().and_then(|started| started.token.as_ref());
+        let started = delivery.started.as_ref().required("WorkflowDelivery.started")?;
+        let token = started.token.as_ref().required("WorkflowTaskStarted.token")?;
         let entity = EntityId {
             namespace_id: namespace.id.clone(),
-            encoded_id: token.map(|token| token.workflow_id.clone()).unwrap_or_default(),
+            encoded_id: token.workflow_id.clone(),
             namespace: namespace.name.clone(),
         };
         self.assemble(&entity, delivery)
     }
 
     fn assemble(&self, entity: &EntityId, delivery: WorkflowDelivery) -> Result<PollWorkflowTaskQueueResponse> {
-        let started = delivery.started.unwrap_or_default();
-        let token = started.token.unwrap_or_default();
+        let started = delivery.started.required("WorkflowDelivery.started")?;
+        let token = started.token.required("WorkflowTaskStarted.token")?;
+
         let events_max = self
             .dynamic
             .for_namespace(&entity.namespace)
@@ -486,6 +487,7 @@ impl TaskDispatcher {
                 (started.virtual_events, started_time),
             )
             .inspect_err(|rejection| self.quarantine(entity, &rejection.message))?;
+
         Ok(PollWorkflowTaskQueueResponse {
             task_token: self.tokens.seal(&token),
             workflow_execution: Some(WorkflowExecution {
@@ -525,12 +527,13 @@ impl TaskDispatcher {
         namespace: &record::Namespace,
         delivery: QueryDelivery,
     ) -> Result<PollWorkflowTaskQueueResponse> {
-        let token = delivery.token.unwrap_or_default();
+        let token = delivery.token.required("QueryDelivery.token")?;
         let entity = EntityId {
             namespace_id: namespace.id.clone(),
             encoded_id: token.workflow_id.clone(),
             namespace: namespace.name.clone(),
         };
+
         let page = (
             delivery.events.unwrap_or_default(),
             self.dynamic.for_namespace(&namespace.name).frontend.query_task_page_max,
@@ -542,6 +545,7 @@ impl TaskDispatcher {
             page,
             (Vec::new(), None),
         )?;
+
         Ok(PollWorkflowTaskQueueResponse {
             task_token: self.tokens.seal(&token),
             workflow_execution: Some(WorkflowExecution {
@@ -604,8 +608,8 @@ impl TaskDispatcher {
         Ok((History { events }, self.tokens.seal(&token)))
     }
 
-    fn activity_task(&self, started: ActivityStarted) -> PollActivityTaskQueueResponse {
-        let token = started.token.unwrap_or_default();
+    fn activity_task(&self, started: ActivityStarted) -> Result<PollActivityTaskQueueResponse> {
+        let token = started.token.required("ActivityStarted.token")?;
         let scheduled = started.scheduled.unwrap_or_default();
         // A standalone activity has no workflow, but some SDKs read the workflow execution's fields regardless.
         let (workflow_execution, activity_run_id, scheduled_event_id) = match EntityKind::of(&token.workflow_id) {
@@ -618,7 +622,8 @@ impl TaskDispatcher {
                 (run, String::new(), token.scheduled_event_id)
             }
         };
-        PollActivityTaskQueueResponse {
+
+        Ok(PollActivityTaskQueueResponse {
             task_token: self.tokens.seal(&token),
             workflow_namespace: started.workflow_namespace,
             workflow_type: started.workflow_type,
@@ -643,7 +648,7 @@ impl TaskDispatcher {
             scheduled_event_id,
             propagated_nexus_serialization_context: started.serialization_context,
             ..PollActivityTaskQueueResponse::default()
-        }
+        })
     }
 }
 

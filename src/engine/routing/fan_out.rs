@@ -1,21 +1,20 @@
 //! Sends a request to every shard, so that each slot is covered exactly once even if shards split meanwhile.
 //!
 //! # Contract
-//! The shard map only suggests how to divide the work. Each request names a range of slots, and goes to the owner of
-//! the first. The owner serves as many of them as it owns, and names those in its response. The caller then asks for
-//! the rest. An owner takes its extent from the same view of the store as the rows, so it cannot name a slot whose rows
-//! it has not read.
+//! This node's shard map may be stale, so it only suggests how to divide the work. Each request names a range of slots,
+//! and goes to the shard that owns the first slot. That shard serves as much of the range as it owns, and its response
+//! names the slots that it served. The caller then sends another request for the rest.
 //!
-//! A response without slots covers the whole request. Only a node that cannot split a shard sends one, and no shard
-//! splits while such a node is a member.
+//! A shard reads its own range of slots and the rows from the same view of the store, so it never reports a slot whose
+//! rows it has not read.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use bristlecone_proto::Message;
 use bristlecone_proto::entity::SlotRange;
 use bristlecone_proto::node::{NotLeader, response};
 use bristlecone_proto::raft::Extent;
+use bristlecone_proto::{Message, Required};
 use bristlecone_runtime::planted;
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Error, Read};
@@ -46,7 +45,9 @@ pub(crate) fn divide(view: &MetaView, wanted: Range<Slot>) -> Vec<Range<Slot>> {
 /// response to `take`. `ask` returns the slots that a response names, and the response.
 ///
 /// # Errors
-/// The first error of `ask` or `take`, or `UNAVAILABLE` if a response names other slots than it was asked for.
+/// - The first error of `ask` or `take`.
+/// - `UNAVAILABLE`: a response names other slots than were requested.
+/// - `INTERNAL`: a response does not name its slots.
 pub(crate) async fn fan_out<T, F: Future<Output = Result<(Option<SlotRange>, T)>>>(
     parts: Vec<Range<Slot>>,
     concurrency: usize,
@@ -76,7 +77,7 @@ pub(crate) async fn fan_out<T, F: Future<Output = Result<(Option<SlotRange>, T)>
 
 /// Returns the slots of `asked` that follow those that a response names.
 fn uncovered(asked: Range<Slot>, named: Option<SlotRange>) -> Result<Range<Slot>> {
-    let covered = named.map_or_else(|| asked.clone(), slots::of_message);
+    let covered = slots::of_message(named.required("Response.slots")?);
     if covered.is_empty() || covered.start != asked.start || covered.end > asked.end {
         return Err(unavailable(&format!(
             "a shard was asked for slots {asked:?}, but served {covered:?}; retry"
@@ -97,20 +98,30 @@ impl Router {
             .ok_or_else(|| no_owner(slot))
     }
 
-    /// Returns the local shard that a request is for, after a read barrier. That is the owner of slot `first`, or the
-    /// group `group_id` if the request names no slot.
+    /// Like [`Router::confirm_leader`], for the `slots` field of a request. Also returns the requested slots.
+    ///
+    /// # Errors
+    /// As for [`Router::confirm_leader`]. Returns an `INTERNAL` failure if the request does not name its slots.
+    pub(crate) async fn confirm_leader_of_slots(
+        &self,
+        group_id: u64,
+        asked: Option<SlotRange>,
+    ) -> std::result::Result<(Shard, Range<Slot>), response::Kind> {
+        let asked = match asked.required("Request.slots") {
+            Ok(asked) => slots::of_message(asked),
+            Err(missing) => return Err(response::Kind::Failed(missing.into())),
+        };
+        let shard = self.confirm_leader(group_id, asked.start).await?;
+        Ok((shard, asked))
+    }
+
+    /// Returns the local shard that owns `slot`, after a read barrier. `group_id` is the owner in the sender's map.
     ///
     /// # Errors
     /// Returns the response that redirects the caller if this node does not lead that shard.
-    pub(crate) async fn confirm_leader(
-        &self,
-        group_id: u64,
-        first: Option<Slot>,
-    ) -> std::result::Result<Shard, response::Kind> {
-        let shards = self.local_shards();
-        let shard = first.map_or_else(|| shards.get(group_id), |slot| shards.of_slot(slot, group_id));
-        let Some(shard) = shard else {
-            let node_id = first.and_then(|slot| self.redirect_for(slot)).unwrap_or(0);
+    pub(crate) async fn confirm_leader(&self, group_id: u64, slot: Slot) -> std::result::Result<Shard, response::Kind> {
+        let Some(shard) = self.local_shards().of_slot(slot, group_id) else {
+            let node_id = self.redirect_for(slot).unwrap_or(0);
             return Err(response::Kind::NotLeader(NotLeader { node_id }));
         };
         match shard.group.read_barrier().await {
@@ -120,22 +131,21 @@ impl Router {
     }
 }
 
-/// Returns the leading slots of `asked` that a group owns in `view`, or all that it owns if none are asked for. Returns
-/// `None` if it does not own the first, because it has split or its replica is gone. Blocks on disk.
+/// Returns the leading slots of `asked` that a group owns in `view`. Returns `None` if the group does not own the first
+/// slot, because it has split or its replica is gone. Blocks on disk.
 ///
 /// # Errors
 /// Fails if the store cannot be read.
 pub(crate) fn owned_slots(
     view: &dyn Read,
     group_id: u64,
-    asked: Option<Range<Slot>>,
+    asked: Range<Slot>,
 ) -> std::result::Result<Option<Range<Slot>>, Error> {
     let stored = view.get(&keys::group_extent(group_id))?;
     let Some(extent) = stored.and_then(|row| Extent::decode(row).ok()) else {
         return Ok(None);
     };
     let owned = slots::of_extent(&extent);
-    let asked = asked.unwrap_or_else(|| owned.clone());
     Ok(owned
         .contains(&asked.start)
         .then(|| asked.start..asked.end.min(owned.end)))
@@ -174,8 +184,11 @@ mod tests {
     }
 
     #[test]
-    fn a_response_without_slots_covers_the_whole_request() {
-        assert!(uncovered(10..20, None).unwrap().is_empty());
+    fn a_response_without_slots_is_an_error() {
+        assert_eq!(
+            uncovered(10..20, None).unwrap_err().code,
+            bristlecone_proto::reply::code::INTERNAL
+        );
     }
 
     #[test]

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::{self, Budget};
-use bristlecone_proto::Message;
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead};
 use bristlecone_proto::node::{AwaitHistory, EventPage, HistoryRead, NotLeader, request, response};
 use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
+use bristlecone_proto::{Message, Required};
 use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_storage::state::keys::slot_of;
 use bristlecone_transport::PeerError;
@@ -141,8 +141,8 @@ impl HistoryClient {
                     return Err(rejection);
                 }
                 Some(response::Kind::NotLeader(not)) => hint = Some(not.node_id).filter(|node| *node != 0),
-                // The node that was asked may be a former leader that lacks the events. Retry until this node learns
-                // which node leads now.
+                // The node that was asked may be a former leader that does not have the events. Retry until this node
+                // learns which node leads now.
                 _ => {}
             }
             if !retries.has_next() {
@@ -209,7 +209,7 @@ impl HistoryClient {
 
     /// Reads a page from this node's store.
     async fn read_local(&self, read: &HistoryRead) -> Result<EventPage> {
-        let entity = read.entity.clone().unwrap_or_default();
+        let entity = read.entity.clone().required("HistoryRead.entity")?;
         let range = EventRange {
             run_id: read.run_id.clone(),
             first: read.first_event_id,

@@ -1,4 +1,5 @@
-//! Records requests to shards and polls of task queues, under the names of Temporal's inner services and their RPCs.
+//! Records metrics for requests to shards and for polls. They use the names of Temporal's history and matching services
+//! and of their RPCs, so that dashboards for Temporal keep working.
 
 use std::sync::Arc;
 

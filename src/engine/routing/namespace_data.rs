@@ -1,4 +1,5 @@
-//! Cluster-wide steps of namespace deletion: fencing the shards, and finding the data that is left.
+//! The steps of a namespace's deletion that involve all shards: *fencing* them, so that no shard keeps using metadata
+//! from before the deletion, and listing the rows that remain to be deleted.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -217,7 +218,8 @@ impl NamespaceData {
         deadline: Instant,
     ) -> Result<(Option<SlotRange>, Remains)> {
         let group_id = self.router.owner_of(first)?;
-        let (list, serve) = (ListRemains { group_id, ..list }, |list| self.serve_remains(list));
+        let list = ListRemains { group_id, ..list };
+        let serve = |list| self.serve_remains(list);
         match self
             .router
             .ask_leader(group_id, list, request::Kind::ListRemains, serve, deadline)
@@ -230,16 +232,16 @@ impl NamespaceData {
 
     /// Scans a shard that this node leads.
     pub async fn serve_remains(&self, list: ListRemains) -> response::Kind {
-        let asked = list.slots.map(slots::of_message);
-        let first = asked.as_ref().map(|asked| asked.start);
-        let group_id = match self.router.confirm_leader(list.group_id, first).await {
-            Ok(shard) => shard.group.id(),
+        let (group_id, asked) = match self.router.confirm_leader_of_slots(list.group_id, list.slots).await {
+            Ok((shard, asked)) => (shard.group.id(), asked),
             Err(redirect) => return redirect,
         };
+
         // A leader that does not know about the deletion could still start runs after this scan.
         if let Err(rejection) = self.router.metadata().catch_up().await {
             return response::Kind::Failed(rejection);
         }
+
         let scanned = self.store.read(move |store| {
             let view = store.view();
             let owned = owned_slots(&*view, group_id, asked);

@@ -1,4 +1,5 @@
-//! Carries the identity of the current call's client to the inputs that its handler sends.
+//! Passes the identity of a call's client to the router in a task-local variable. The router attaches it to each input
+//! that the call's handler sends to a shard.
 
 use bristlecone_proto::temporal::api::common::v1::Principal;
 

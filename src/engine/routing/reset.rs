@@ -1,14 +1,17 @@
 //! Carries out a reset: reads the histories that it needs, and passes them to the entity.
 //!
 //! # Contract
-//! A reset that fits into one chunk is one input. For a larger one, the new run is staged chunk by chunk and then
-//! published (`src/machine/entity/staging.rs`). All progress is stored in the entity, and is identified by what the
-//! reset copies. So the same request continues an interrupted reset, on any node and even with another request id.
+//! If the events fit into one chunk, the reset is a single input. Otherwise the new run is *staged*: written chunk by
+//! chunk, and invisible until it is published (`src/machine/entity/staging.rs`). The progress is stored in the entity,
+//! and is identified by the events that the reset copies. So repeating the request continues an interrupted reset, on
+//! any node and even with another request id.
 //!
-//! Quotas apply to the whole run. It is measured before the staging begins, and discarded if a later step finds no room.
+//! Quotas apply to the whole run. Its size is checked before staging begins, and the staged run is discarded if there
+//! is no room for a later chunk.
 //!
-//! Clients give up after ten seconds or so. If a call is about to time out, its node finishes the reset in the
-//! [`Background`]. Requests that have worked on the same staged run all end with that run, whichever publishes it.
+//! Clients give up after about ten seconds. If a call is about to time out, its node finishes the reset in the
+//! [`Background`]. If several requests work on the same staged run, they all return that run, whichever request
+//! publishes it.
 
 mod reader;
 
@@ -16,9 +19,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::config::{QuotaSettings, Settings};
 use bristlecone_base::memory;
-use bristlecone_proto::Message;
+use bristlecone_config::{QuotaSettings, Settings};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{
     EntityId, HistoryHead, Input, Origin, Reapply, Rejection, Reply, Reset, Stage, StageProgress, StagedRun, input,
@@ -28,6 +30,7 @@ use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     ResetWorkflowExecutionRequest, ResetWorkflowExecutionResponse,
 };
+use bristlecone_proto::{Message, Required};
 use bristlecone_runtime::planted;
 use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_runtime::{Tasks, compute};
@@ -89,9 +92,11 @@ impl Background {
         let is_late = outcome
             .as_ref()
             .is_err_and(|rejection| rejection.code == code::DEADLINE_EXCEEDED);
-        let Some(run_id) = resetter.staged.as_ref().filter(|_| is_late).map(|it| it.run_id.clone()) else {
-            return outcome;
+        let run_id = match &resetter.staged {
+            Some(staged) if is_late => staged.run_id.clone(),
+            _ => return outcome,
         };
+
         let mut runs = self.runs.lock();
         let namespace_id = &resetter.entity.namespace_id;
         if has_room(&runs, namespace_id) && runs.insert(run_id.clone(), namespace_id.clone()).is_none() {
@@ -153,7 +158,7 @@ impl Resetter {
     async fn attempt(&mut self) -> Result<Reply> {
         let history = self.history.clone();
         let entity = self.entity.clone();
-        let request = self.reset.request.clone().unwrap_or_default();
+        let request = self.reset.request.clone().required("Reset.request")?;
         let size = ChunkSize::of(self.settings.core.chunk_events_max);
         let mut reader = Reader::open(&history, &entity, &request, size, self.deadline).await?;
         if let Some(staged) = self.staged.clone() {
@@ -183,7 +188,7 @@ impl Resetter {
             .reset
             .request
             .as_mut()
-            .and_then(|it| it.workflow_execution.as_mut())
+            .and_then(|request| request.workflow_execution.as_mut())
         {
             execution.run_id.clone_from(&source_run_id);
         }
@@ -288,7 +293,9 @@ impl Resetter {
             }),
             Err(rejection) if rejection.code == code::NOT_FOUND => {
                 self.staged = None;
-                Err(unavailable("the reset had stalled, and was discarded; retry"))
+                Err(unavailable(
+                    "the reset was discarded because it had stopped making progress; retry",
+                ))
             }
             Err(rejection) => Err(rejection),
         }
@@ -310,7 +317,11 @@ impl Resetter {
                 chunk = reader.skip_rest(chunk).await?;
             }
             let cursor = Some(reader.position());
-            let end = chunk.end_of_last_run().filter(|_| reader.is_at_end());
+            let end = if reader.is_at_end() {
+                chunk.end_of_last_run()
+            } else {
+                None
+            };
             let Chunk { copied, later, .. } = chunk;
             let events = later.into_iter().flat_map(|(_, events)| events).collect();
             let reapply = reader.is_past_reset_point().then(|| Reapply {

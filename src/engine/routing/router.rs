@@ -1,17 +1,20 @@
 //! Routes a request to the leader of the shard that owns its entity.
 //!
 //! # Contract
-//! A request that was certainly not executed is retried until the caller's deadline or the leaderless timeout expires.
+//! A request that was certainly not executed is retried until the caller's deadline, or until the shard has had no
+//! leader for [`LEADERLESS_MAX`]. The frontend retries long polls beyond these limits. A request to a shard that has
+//! lost its quorum fails without waiting for a leader.
+//!
 //! A request whose outcome is unknown is retried only if it is idempotent: a read, or an input that has a request id, a
-//! task token or an outbox origin. A request to a shard that has lost its quorum fails without waiting for a leader.
-//! The frontend retries long polls beyond these limits. If such a retry finds its target gone, the first attempt may
-//! have ended it, so the caller is told that the outcome is unknown.
+//! task token or an outbox origin. If the retry of a write gets `NOT_FOUND`, the first attempt may have succeeded, for
+//! example by completing the task. The caller is then told that the outcome is unknown.
 //!
-//! A leader that freezes or is cut off closes no connection. A node with a replica of the shard stops waiting for such
-//! a leader when the next election begins, if the request is idempotent. Other requests wait for the link's timeout.
+//! A leader that freezes or is partitioned does not close its connections, so requests to it hang. If this node has a
+//! replica of the shard, it stops waiting for an idempotent request when the next election begins. Other requests wait
+//! until the connection times out.
 //!
-//! An entity's request is served by the replica that holds its slot, whichever group the sender's map names. So a map
-//! that lacks a split costs at most a redirect, and routing needs no meta group.
+//! The receiver passes a request to the replica that holds the entity's slot, even if the sender named another group.
+//! So a shard map from before a split costs at most a redirect, and routing works while the meta group is unavailable.
 //!
 //! A shard's error has the same code and text whether this node leads the shard or forwarded the request.
 
@@ -41,7 +44,7 @@ use crate::shard::{CallError, Shard, Shards};
 /// How long a call waits for a shard to elect a leader. This is longer than an election takes, because some clients
 /// never retry. It is well under ten seconds, because no client retries a call that has already lasted ten seconds.
 pub(super) const LEADERLESS_MAX: Duration = Duration::from_secs(2);
-/// A redirect that takes this long has waited at a leader. It is longer than any round trip.
+/// If a redirect takes this long, the request must have been queued at a leader, because no round trip is this slow.
 const WAITED_MIN: Duration = Duration::from_millis(500);
 /// Maximum number of consecutive redirects to another leader that a call follows without pausing.
 const HOPS_MAX: u32 = 2;
@@ -104,7 +107,8 @@ impl Ask {
     /// Returns whether `reply` can be the result of an earlier execution of the same request, such as a task that is
     /// not found because it has been completed.
     fn may_have_caused(&self, reply: &Reply) -> bool {
-        let is_gone = matches!(&reply.kind, Some(ReplyKind::Rejected(it)) if it.code == reply::code::NOT_FOUND);
+        let is_gone =
+            matches!(&reply.kind, Some(ReplyKind::Rejected(rejection)) if rejection.code == reply::code::NOT_FOUND);
         is_gone && matches!(self, Self::Input(input) if Properties::of(input).lane != Lane::Reads)
     }
 }
@@ -235,6 +239,7 @@ impl Router {
         let mut hint = None;
         let mut hops = 0;
         let mut is_repeat = false;
+
         loop {
             let view = self.meta();
             let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
@@ -245,18 +250,21 @@ impl Router {
                 )));
             };
             self.inner.meta.lost_quorums().check(shard.group_id)?;
+
             let node = hint.take().or_else(|| self.leader_of_slot(shard, slot));
             let asked = Instant::now();
             let attempt = match node {
                 Some(node) => self.attempt(node, shard, entity, ask.clone(), deadline).await,
                 None => Attempt::NotExecuted(None),
             };
+
             let now = Instant::now();
             // Give up once `LEADERLESS_MAX` has passed since the first failed attempt.
             let is_redirect =
                 matches!(attempt, Attempt::NotExecuted(_)) && node.is_some_and(|node| !self.peers().cannot_dial(node));
             let begun = give_up.and_then(|at| limit_after_attempt(at, now.duration_since(asked), is_redirect));
             let give_up = *give_up.insert(deadline.min(begun.unwrap_or_else(|| now + self.leaderless_max())));
+
             match attempt {
                 Attempt::Done(reply) if is_repeat && ask.may_have_caused(&reply) => {
                     return Err(shard_failure(&CallError::Unknown));
@@ -283,6 +291,7 @@ impl Router {
                     if now + RETRY_PAUSE >= give_up {
                         return Err(self.no_leader(group_id));
                     }
+
                     // Hops are limited because two nodes may each believe that the other leads.
                     if next.is_some() && next != node && hops < HOPS_MAX {
                         hops += 1;
@@ -328,6 +337,7 @@ impl Router {
                     .flatten(),
                 None => None,
             };
+
             match response {
                 None | Some(response::Kind::Failed(_)) if Instant::now() >= deadline => return Err(deadline_exceeded()),
                 Some(response::Kind::Failed(rejection)) => return Err(rejection),
@@ -335,6 +345,7 @@ impl Router {
                 None => {}
                 Some(response) => return Ok(response),
             }
+
             if Instant::now() + SHARD_RETRY_PAUSE >= give_up {
                 return Err(self.no_leader(group_id));
             }
@@ -401,7 +412,8 @@ impl Router {
         2 * reachable < shard.replicas.len() && self.inner.started.elapsed() > LEADERLESS_MAX
     }
 
-    /// Returns this node's best guess at the leader of a slot that its map gives to `shard`.
+    /// Returns this node's best guess at the leader of a slot that the shard map assigns to `shard`. If the local
+    /// replica has applied a split that the map does not show yet, the replica's information is used.
     pub(super) fn leader_of_slot(&self, shard: &record::Shard, slot: Slot) -> Option<u64> {
         let is_newer = |local: &Shard| {
             local
@@ -427,6 +439,7 @@ impl Router {
         if let Some(local) = shards.of_slot(slot, owner.group_id) {
             return local.group.leadership().borrow().leader.filter(is_other);
         }
+
         // The replica may be waiting for its snapshot, or the caller may have missed a split whose child has moved.
         let empty = shards
             .get(owner.group_id)
@@ -434,7 +447,9 @@ impl Router {
         let leader = empty
             .and_then(|local| local.group.leadership().borrow().leader)
             .or_else(|| self.leader_of(owner));
-        // A replica that learned of a split through a snapshot lacks the child, and may still lead the parent.
+
+        // A replica that learned of a split from a snapshot does not have the child shard, but may still lead the
+        // parent. So if the best guess is this node itself, try another replica.
         let replica = || {
             owner
                 .replicas
@@ -449,7 +464,8 @@ impl Router {
     /// Returns this node's best guess at the leader of a shard.
     pub(super) fn leader_of(&self, shard: &record::Shard) -> Option<u64> {
         let local = self.inner.shards.get(shard.group_id);
-        // A replica that is being added knows no leader at first, and one that was dropped hears of no new leader.
+        // Ignore a replica that is being added or was dropped. The former does not know the leader yet, and the latter
+        // does not learn of new leaders.
         let local = local.filter(|local| shard.replicas.contains(&self.inner.me) && local.group.extent().is_some());
         let known = local.map(|local| local.group.leadership().borrow().leader);
         match known {
@@ -487,6 +503,7 @@ impl Router {
                 None => Attempt::NotExecuted(self.redirect_for(slot)),
             };
         }
+
         let is_idempotent = ask.is_idempotent();
         let message = match ask {
             Ask::Input(input) => {
@@ -509,17 +526,21 @@ impl Router {
             trace: None,
             kind: Some(message),
         };
+
         let now = Instant::now();
         let timeout = deadline.saturating_duration_since(now);
         let linger = self.inner.shards.group_commit().linger(now);
         let answer = tokio::select! {
             biased;
-            answer = self.inner.peers.call_lingering(node, request, timeout, linger) => answer.map(|it| it.kind),
+            answer = self.inner.peers.call_lingering(node, request, timeout, linger) => {
+                answer.map(|response| response.kind)
+            }
             () = self.leader_lost(node, slot, shard.group_id), if is_idempotent => {
-                tracing::debug!(peer = node, "forwarded call abandoned; its leader is silent and was deposed");
+                tracing::debug!(peer = node, "abandoned a forwarded call: the leader was deposed and does not reply");
                 return Attempt::Unknown(shard_failure(&CallError::Unknown));
             }
         };
+
         match answer {
             Ok(None | Some(response::Kind::Reply(Reply { kind: None }))) => {
                 Attempt::Unknown(reply::not_understood("response of the shard's leader"))
@@ -567,6 +588,7 @@ impl Router {
         let Some(mut leadership) = leadership else {
             return pending().await;
         };
+
         let term = leadership.borrow().term;
         let has_stopped = leadership
             .wait_for(|now| now.term > term && now.leader != Some(node))
@@ -575,7 +597,9 @@ impl Router {
         if has_stopped {
             return pending().await;
         }
-        // A leader that handed over still responds, and a repetition may get another reply than the first attempt.
+
+        // Keep waiting while the former leader is alive. After a leadership transfer it still responds, and a retry
+        // might get a different reply than the first attempt.
         while self.inner.peers.heard_lately(node) {
             tokio::time::sleep(SILENCE_CHECK_INTERVAL).await;
         }
@@ -590,6 +614,7 @@ impl Router {
                 None => response::Kind::WrongShard(Default::default()),
             };
         };
+
         let Some(outcome) = ask_shard(&local, entity, ask, deadline).await else {
             return response::Kind::Failed(deadline_exceeded());
         };
@@ -604,8 +629,9 @@ impl Router {
     }
 }
 
-/// Returns when a call gives up after a further attempt, or `None` if its timeout starts again, as after a long poll.
-/// The time that the call has waited at a leader does not count, so that it outlasts a split or a transfer.
+/// Returns the time at which a call gives up, updated for an attempt that lasted `took`. Returns `None` if the attempt
+/// was so long, like a long poll, that the timeout starts over. Time spent queued at a leader does not count, so that a
+/// call survives a split or a leadership transfer.
 fn limit_after_attempt(give_up: Instant, took: Duration, is_redirect: bool) -> Option<Instant> {
     let waited = if is_redirect && took >= WAITED_MIN {
         took
@@ -638,6 +664,7 @@ async fn ask_shard(
     let outcome = timeout_at(deadline, call).await.ok();
     // The actor also returns `Busy` when it drops a message whose deadline has passed.
     let outcome = outcome.filter(|outcome| !matches!(outcome, Err(CallError::Busy)) || Instant::now() < deadline);
+
     match (&request, &outcome) {
         // A redirect is not counted, because the leader counts the request.
         (None, _) | (_, Some(Err(CallError::NotLeader { .. } | CallError::WrongShard))) => {}

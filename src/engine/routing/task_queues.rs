@@ -1,14 +1,18 @@
 //! Lists a namespace's task queues.
 //!
 //! # Contract
-//! A page has every selected queue that has a waiting task or a recent poller, or else the call fails. Tasks are
-//! counted by the shards that own them, which are asked until each slot is covered once. Brokers contribute only the
-//! pollers, because they forget queues when they move or run out of room. Nexus tasks come from the nodes on which they
-//! wait. A worker without a free slot does not poll, so it is known only from its heartbeats. If it sends none, the
-//! shards know that it has a long attempt. A queue is reported to have no worker only if it has no such attempt, and no
-//! recent poll or heartbeat can have been lost.
+//! A page contains every selected queue that has a waiting task or a recent poller; otherwise the call fails. The data
+//! comes from several sources:
+//! - The shards count the waiting tasks. They are asked until each slot is covered once.
+//! - The brokers report only the pollers, because a broker forgets a queue when the queue moves or is evicted.
+//! - Nexus tasks are reported by the nodes on which their callers wait.
+//! - A fully busy worker does not poll, so it is known only from its worker heartbeats. If it sends no heartbeats, the
+//!   only sign of it is a long-running activity attempt, which the shards report.
 //!
-//! A page begins after a name, so its position stays valid across splits and failovers.
+//! A queue is reported to have no worker only if it has no such attempt, and no recent poll or heartbeat can have been
+//! lost.
+//!
+//! A page's position is the name of the previous page's last queue, so it stays valid across splits and failovers.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,11 +25,11 @@ use bristlecone_proto::node::listed_queue::State;
 use bristlecone_proto::node::{
     ListShardQueues, ListedQueue, QueueLoad, QueuePage, QueueSelection, TaskKind, request, response,
 };
-use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkerStatus;
 use bristlecone_proto::temporal::api::worker::v1::WorkerHeartbeat;
 use bristlecone_proto::time::{UnixNanos, nanos};
-use bristlecone_query::{Filter, NO_WORKER, Probe, Value};
+use bristlecone_proto::{MissingField, reply};
+use bristlecone_query::{Filter, IndexProbe, NO_WORKER, Value};
 use bristlecone_runtime::planted;
 use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_storage::state::keys::Slot;
@@ -42,7 +46,7 @@ use crate::visibility::{queue_of_value, waiting_value};
 
 /// The most lists that a node builds at once. Others wait.
 pub(super) const LISTS_MAX: usize = 4;
-/// The most shards that one list asks at once, which bounds its memory.
+/// The most shards that each list asks at once, which bounds its memory.
 const SHARDS_AT_ONCE: usize = 16;
 /// How long a shard's actor may take to respond, before the rows are read instead.
 const ACTOR_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,7 +74,8 @@ impl NamespaceData {
         deadline: Instant,
     ) -> Result<(Vec<ListedQueue>, Option<QueueSelection>)> {
         let turn = timeout_at(deadline, self.queue_lists.acquire()).await;
-        let _turn = turn.map_err(|_| overloaded("too many lists of task queues are in progress"))?;
+        let _turn = turn.map_err(|_| overloaded("too many lists of task queues are in progress; retry later"))?;
+
         let mut listing = Listing::new(selection.clone());
         let take = |page| -> Result<()> {
             listing.merge(page);
@@ -88,15 +93,14 @@ impl NamespaceData {
             .await?
             .into_iter()
             .for_each(|page| listing.merge(page));
-        let (
-            QueuePage {
-                mut queues,
-                has_more,
-                lacks_attempts,
-                ..
-            },
-            now,
-        ) = (listing.into_page(), self.queues.wall());
+
+        let QueuePage {
+            mut queues,
+            has_more,
+            lacks_attempts,
+            ..
+        } = listing.into_page();
+        let now = self.queues.wall();
         let mut knows_all_workers = false;
         if queues.iter().flat_map(|queue| queue.versions.values()).any(is_unserved)
             // Without memory for the heartbeats, the list is still right about tasks and polls.
@@ -108,12 +112,13 @@ impl NamespaceData {
         for queue in &mut queues {
             summarize(queue, knows_all_workers, now);
         }
+
         let after = |last: &ListedQueue| QueueSelection {
             after_name: last.name.clone(),
             after_kind: last.kind,
             ..selection
         };
-        let next = queues.last().filter(|_| has_more).map(after);
+        let next = if has_more { queues.last().map(after) } else { None };
         Ok((queues, next))
     }
 
@@ -138,7 +143,9 @@ impl NamespaceData {
             let mut selections = selections_for(namespace_id, &probes);
             while let Some(selection) = selections.pop() {
                 if listed >= FILTERED_QUEUES_MAX {
-                    let text = format!("the namespace has too many task queues; compare {NO_WORKER} with one of them");
+                    let text = format!(
+                        "the namespace has too many task queues to check; name one queue in the {NO_WORKER} condition"
+                    );
                     return Err(reply::plain(reply::code::FAILED_PRECONDITION, text));
                 }
                 let (queues, next) = self.task_queues(selection, deadline).await?;
@@ -215,14 +222,16 @@ impl NamespaceData {
 
     /// Lists the queues of a shard that this node leads.
     pub async fn serve_queues(&self, list: ListShardQueues) -> response::Kind {
-        let selection = list.selection.unwrap_or_default();
-        let asked = list.slots.map_or(slots::ALL, slots::of_message);
-        let shard = match self.router.confirm_leader(list.group_id, Some(asked.start)).await {
-            Ok(shard) => shard,
+        let Some(selection) = list.selection else {
+            return response::Kind::Failed(MissingField("ListShardQueues.selection").into());
+        };
+        let (shard, asked) = match self.router.confirm_leader_of_slots(list.group_id, list.slots).await {
+            Ok(confirmed) => confirmed,
             Err(redirect) => return redirect,
         };
+
         let held = shard.waiting_queues(selection.clone(), ACTOR_TIMEOUT).await;
-        let mut held = held.filter(|it| it.slots.start == asked.start && it.slots.end <= asked.end);
+        let mut held = held.filter(|held| held.slots.start == asked.start && held.slots.end <= asked.end);
         let attempts = held.as_mut().map(|held| std::mem::take(&mut held.silent_attempts));
         let mut listing = Listing::new(selection.clone());
         listing.merge(attempts.unwrap_or(QueuePage {
@@ -242,12 +251,13 @@ impl NamespaceData {
             }
             held => held,
         };
+
         ::metrics::counter!("task_queue_list_scans").increment(1);
         let group_id = shard.group.id();
         let meta = self.router.meta();
         let scanned = self.store.read(move |store| {
             let view = store.view();
-            let Some(owned) = owned_slots(&*view, group_id, Some(asked))? else {
+            let Some(owned) = owned_slots(&*view, group_id, asked)? else {
                 return Ok(None);
             };
             let known = held
@@ -265,7 +275,7 @@ impl NamespaceData {
 }
 
 /// Returns the first pages of the lists that have the queues which `probes` ask for.
-fn selections_for(namespace_id: &str, probes: &[Probe]) -> Vec<QueueSelection> {
+fn selections_for(namespace_id: &str, probes: &[IndexProbe]) -> Vec<QueueSelection> {
     let all = QueueSelection {
         namespace_id: namespace_id.to_owned(),
         limit: 1_000,
@@ -273,7 +283,7 @@ fn selections_for(namespace_id: &str, probes: &[Probe]) -> Vec<QueueSelection> {
     };
     let named = probes.iter().map(|probe| match probe {
         // The entries of the exact name come first, one for each kind of task.
-        Probe::Is(Value::Text(value)) if probes.len() <= NAMED_QUEUES_MAX => {
+        IndexProbe::Is(Value::Text(value)) if probes.len() <= NAMED_QUEUES_MAX => {
             let (_, name) = queue_of_value(value).filter(|(_, name)| !name.is_empty())?;
             Some(QueueSelection {
                 name_prefix: name.to_owned(),
@@ -288,7 +298,11 @@ fn selections_for(namespace_id: &str, probes: &[Probe]) -> Vec<QueueSelection> {
 
 /// Returns the entries of a queue for [`Filter::with_unserved`].
 fn unserved_versions(queue: &ListedQueue) -> Vec<(String, String)> {
-    let value = waiting_value(queue.kind(), &queue.name).filter(|_| queue.state() == State::NoWorker);
+    if queue.state() != State::NoWorker {
+        return Vec::new();
+    }
+
+    let value = waiting_value(queue.kind(), &queue.name);
     let versions = queue.versions.iter().filter(|(_, load)| is_abandoned(load));
     versions
         .filter_map(|(version, _)| Some((value.clone()?, version.clone())))
@@ -299,7 +313,7 @@ fn is_unserved(load: &QueueLoad) -> bool {
     load.backlog_count > 0 && load.pollers == 0
 }
 
-/// Like [`is_unserved`], and no worker can be busy without a sign of it.
+/// Like [`is_unserved`], but false if a long-running attempt suggests that a worker is merely busy.
 fn is_abandoned(load: &QueueLoad) -> bool {
     is_unserved(load) && !load.has_silent_attempts
 }

@@ -5,8 +5,9 @@
 //! snapshot. If a shard does not respond, the query fails with `UNAVAILABLE`; results are never partial. A query for
 //! one workflow id involves only that workflow's shard.
 //!
-//! A list is searched in *rounds* of bounded cost. Each continues after the horizon of the previous one, until the page
-//! is full. So a list whose matches are far apart can return a short page before its deadline.
+//! A list is searched in *rounds* of bounded cost. A round that does not fill the page ends at a *horizon*, the sort
+//! key up to which it has found every match, and the next round continues from there. So if matches are rare, a list
+//! can return a short page instead of missing its deadline.
 
 mod audit;
 mod serve;
@@ -16,11 +17,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::memory::{self, Budget, Charge, Priority, Tenant};
+use bristlecone_base::memory::{self, Budget, Charge, Tenant};
 use bristlecone_base::prometheus::Operation;
 use bristlecone_base::traces::{self, Span, attribute};
-use bristlecone_proto::Message;
 use bristlecone_proto::node::{ListPage, Scan, VisibilityQuery, list_page, request, response};
+use bristlecone_proto::{Message, Priority};
 use bristlecone_query::{Check, Condition, Filter, Value};
 use bristlecone_storage::state::keys::{SLOTS, Slot, slot_of};
 use bytes::Bytes;
@@ -133,13 +134,14 @@ impl VisibilityClient {
                 round.add(page);
                 Ok(memory::charge_response(held + round.bytes())?)
             };
-            let shorten_at = shorten_at.filter(|_| list.is_continued);
+
+            let shorten_at = if list.is_continued { shorten_at } else { None };
             match self
                 .query_shards(list.clone(), filter, take, shorten_at.unwrap_or(deadline))
                 .await
             {
                 Ok(()) => merged.append(round),
-                // If the error lasts, the next page reports it.
+                // Return what was found so far. If the error persists, the request for the next page reports it.
                 Err(_) if shorten_at.is_some() => {
                     metrics::counter!("visibility_short_pages").increment(1);
                     return Ok(merged.into_page());
@@ -328,13 +330,13 @@ impl Merged {
     }
 
     fn add(&mut self, page: ListPage) {
-        let truncated = page
-            .rows
-            .last()
-            .filter(|_| page.is_truncated)
-            .map(|row| (row.sort_key.clone(), End::Truncated));
+        let truncated = match page.rows.last() {
+            Some(last) if page.is_truncated => Some((last.sort_key.clone(), End::Truncated)),
+            _ => None,
+        };
         let horizon = (!page.horizon.is_empty()).then_some((page.horizon, End::Horizon));
         self.end = self.end.take().into_iter().chain(truncated).chain(horizon).min();
+
         self.rows.extend(page.rows.into_iter().map(|row| {
             let bytes = row
                 .visibility

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bristlecone_base::config::Settings;
+use bristlecone_config::Settings;
 use bristlecone_proto::entity::{EntityId, Reset, UpdateStatus, UpdateWithStart};
 use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::link::workflow_event::{Reference, RequestIdReference};

@@ -1,10 +1,10 @@
-//! Finds the terminations and deletions in a step, for the audit log.
+//! Finds the terminations and deletions in a step, so that the actor can record them in the audit log.
 //!
 //! # Contract
 //! A [`Removal`] is derived from the rows that a step writes, so no kind of input can avoid it. The input only supplies
-//! the [`Cause`]. A batch is proposed only after its removals are on disk, except for those that are merely
-//! [counted](Removal::is_only_counted). While the log cannot be written, a step that needs a record is rejected, and
-//! all other steps continue.
+//! the [`Cause`]. A batch is proposed only after the audit records of its removals are on disk. Routine cleanup is
+//! exempt, because it is only [counted](Removal::is_only_counted). While the log cannot be written, a step that needs a
+//! record is rejected, and all other steps continue.
 
 use bristlecone_machine::{Entity, Row, Step};
 use bristlecone_proto::EntityKind;
@@ -22,7 +22,7 @@ pub trait RemovalLog: std::fmt::Debug + Send + Sync {
     /// Checks that records can be written, without waiting.
     ///
     /// # Errors
-    /// [`CallError::AuditFailed`] from a failed write until the log has recovered.
+    /// [`CallError::AuditFailed`] if a write has failed and the log has not recovered since.
     fn check_writable(&self) -> Result<(), CallError>;
 
     /// Records that `removals` are about to be proposed. Returns the number of the first record once all are on disk,
@@ -39,11 +39,11 @@ pub trait RemovalLog: std::fmt::Debug + Send + Sync {
 /// The termination or deletion of one run or schedule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Removal {
-    /// Its entity. The name of a deleted namespace is the original one.
+    /// The affected entity. If its namespace is deleted, this has the namespace's name from before the deletion.
     pub entity: EntityId,
     /// Empty for a schedule.
     pub run_id: String,
-    /// What happens to it.
+    /// What happens to the run or schedule.
     pub effect: Effect,
     /// Why it happens.
     pub cause: Cause,
@@ -88,7 +88,8 @@ pub enum Cause {
 }
 
 impl Removal {
-    /// Returns whether this is routine cleanup. That affects every run, so its records would displace all others.
+    /// Returns whether this is routine cleanup. Every run is cleaned up eventually, so individual records of that would
+    /// crowd all other records out of the log.
     pub fn is_only_counted(&self) -> bool {
         let is_cleanup = matches!(self.cause, Cause::Retention | Cause::NamespaceDeletion);
         self.cause == Cause::Migration || (is_cleanup && self.effect == Effect::DeletedClosed)
@@ -137,10 +138,11 @@ impl Cause {
 
     fn of(meta: &MetaView, id: &EntityId, input: &Input, effect: Effect) -> Self {
         let namespace = meta.namespace_by_id(&id.namespace_id).map(|entry| &entry.record);
-        let is_discarded = namespace.is_some_and(|it| it.migration_phase() == Phase::Discarding);
-        let is_deleted = namespace.is_some_and(|it| it.deleted.is_some() && it.former.is_none());
+        let is_discarded = namespace.is_some_and(|record| record.migration_phase() == Phase::Discarding);
+        let is_deleted = namespace.is_some_and(|record| record.deleted.is_some() && record.former.is_none());
         let origin = input.internal_origin();
         let sender = origin.and_then(|origin| origin.sender.as_ref()).map(EntityId::kind);
+
         match &input.kind {
             _ if origin.is_some_and(|origin| origin.batch_job != 0) => Self::BatchJob,
             Some(Kind::Import(import)) if import.is_copy => Self::Migration,
@@ -151,7 +153,9 @@ impl Cause {
             Some(Kind::Terminate(_) | Kind::TerminateStandalone(_) | Kind::TerminateNexus(_)) => Self::Request,
             Some(Kind::Delete(_) | Kind::DeleteSchedule(_)) => Self::Request,
             Some(Kind::Reset(_)) => Self::Reset,
-            Some(Kind::ParentClosed(it)) if it.policy() != ParentClosePolicy::RequestCancel => Self::ParentClosePolicy,
+            Some(Kind::ParentClosed(closed)) if closed.policy() != ParentClosePolicy::RequestCancel => {
+                Self::ParentClosePolicy
+            }
             _ if id.kind() == EntityKind::Schedule => Self::Retention,
             _ if effect == Effect::Terminated => Self::Limit,
             _ => Self::Request,
@@ -161,7 +165,7 @@ impl Cause {
 
 /// Returns the removals of a step on the entity `before`.
 pub(super) fn of_step(meta: &MetaView, before: &Entity, input: &Input, step: &Step) -> Vec<Removal> {
-    // A staged run was never visible, and an imported one has closed in another cluster.
+    // A staged run was never visible, and an imported run was closed in another cluster.
     let is_copied = matches!(input.kind, Some(Kind::Import(_) | Kind::Stage(_)));
     let was_open = |run_id: &str| before.runs.get(run_id).map(|run| run.is_running());
     let removal = |row: &Row| {
@@ -177,8 +181,10 @@ pub(super) fn of_step(meta: &MetaView, before: &Entity, input: &Input, step: &St
             Row::Schedule(None) => ("", Effect::Deleted),
             _ => return None,
         };
+
         let mut removal = Removal::new(meta, &before.id, input, run_id, effect);
-        // The input does not tell these two apart: a signal-with-start can cause either.
+        // A signal-with-start can terminate a run either by exceeding a limit or through its id policy. The input does
+        // not show which, but only the id policy replaces the run.
         let is_replaced = step
             .next
             .as_ref()

@@ -1,4 +1,5 @@
-//! Tracks the shard's waiting tasks by queue, and which of them have been offered to brokers.
+//! Tracks the shard's waiting tasks by queue, and which of them have been *offered*: announced to the queue's broker,
+//! which matches tasks with polls. The actor reports each change of a task row here, and sends the resulting offers.
 //!
 //! # Contract
 //! The backlog mirrors the task rows. For each priority and fairness key, it holds a limited number of the oldest tasks
@@ -6,21 +7,25 @@
 //!
 //! A task stays on offer until its row is deleted or a soft start takes it. If the soft start is undone,
 //! [`Backlog::give_back`] makes the task available again. A task is offered only after all more urgent tasks of its
-//! queue that have the same key version and are on the same side of the ramp. A new leader keeps this order only among
-//! the tasks that it has found so far (`backlog/recover.rs`).
+//! queue that have the same *key version* (the deployment version in the row's key) and are on the same side of the
+//! ramp (both or neither go to the ramping version). A new leader keeps this order only among the tasks that it has
+//! found so far (`backlog/recover.rs`).
 //!
 //! Each offer names the deployment version that the task goes to. When the routing changes, [`Backlog::reroute`] offers
 //! the affected tasks again. No row is rewritten.
 //!
-//! A queue with a concurrency limit offers all of its priorities at once, and spills the flows of keys that are at their
-//! limit. A queue with a rate limit per key also offers all priorities, and gives keys with many tasks their own flows.
-//! Otherwise the tasks that cannot start would keep those of other keys from reaching the broker.
+//! A queue with a concurrency limit offers all of its priorities at the same time, and *spills* (drops from memory) the
+//! tasks of fairness keys that are at their limit. A queue with a rate limit per key also offers all priorities, and
+//! gives keys with many tasks their own share of the window. Otherwise the tasks that cannot start would keep those of
+//! other keys from reaching the broker.
 //!
 //! Each offer also reports the queue's backlog, by the version that its tasks go to. The broker subtracts the tasks
-//! that it dispatches. If others vanish, for example with their workflow, the backlog is reported without any task.
+//! that it dispatches. If tasks disappear in another way, for example because their workflow closes, the shard sends an
+//! offer that has only the new counts.
 //!
-//! A *round* offers every queue again, or sends its digest. It is rate limited, so that a shard with many queues does
-//! not flood its broker connections. A round serves namespaces round-robin, and never delays new tasks.
+//! A *round* offers every queue again, or sends a *digest* from which the broker can tell whether it is missing an
+//! offer. It is rate limited, so that a shard with many queues does not flood its broker connections. A round serves
+//! namespaces round-robin, and never delays new tasks.
 
 mod evict;
 mod level;
@@ -263,7 +268,7 @@ impl Backlog {
         self.round_at.get_or_insert_with(Instant::now);
     }
 
-    /// Schedules a round that lets the brokers find out whether they lack any offers.
+    /// Schedules a round that lets the brokers find out whether they are missing any offers.
     pub fn send_digests(&mut self) {
         self.another_round.get_or_insert(Round::Digests);
         self.round_at.get_or_insert_with(Instant::now);
@@ -300,7 +305,7 @@ impl Backlog {
                 .any(|(_, task, _)| task.sticky)
         };
         if round == Round::Offers || is_recovering || queue.is_partial || has_sticky() {
-            queue.levels.values_mut().for_each(|level| level.withdraw());
+            queue.levels.values_mut().for_each(|level| level.requeue_offered());
         } else {
             queue.needs_digest = true;
         }
@@ -382,9 +387,9 @@ impl Backlog {
             let has_concurrency_limit = self.limits.of_queue(&key).is_some();
             for level in queue.levels.values_mut() {
                 if has_concurrency_limit {
-                    level.spill_requested()
+                    level.spill_requested();
                 } else {
-                    level.recall_all()
+                    level.recall_all();
                 }
             }
             let limits = KeyLimits {
@@ -453,7 +458,7 @@ impl Backlog {
         let level = self.level(refill.queue, refill.level);
         level.end_reading(refill.flows, refill.recalls);
         if level.reroute(route) {
-            level.withdraw();
+            level.requeue_offered();
         }
     }
 
@@ -567,7 +572,7 @@ impl Queue {
     /// Returns whether fewer tasks wait than the broker believes. Those that were evicted still wait.
     fn has_shrunk(&self) -> bool {
         let backlogs = self.levels.values().flat_map(|level| level.backlogs());
-        self.reported > 0 && !self.is_partial && backlogs.map(|(_, it)| it.count).sum::<u64>() < self.reported
+        self.reported > 0 && !self.is_partial && backlogs.map(|(_, backlog)| backlog.count).sum::<u64>() < self.reported
     }
 
     /// Adds the backlog of each target version and priority to an offer.
@@ -586,7 +591,7 @@ impl Queue {
             }
         }
         if sums.is_empty() {
-            // A broker takes an offer without any backlog for that of a query.
+            // A broker would mistake an offer without any backlog entry for the offer of a query.
             sums.insert(("", LEVEL_DEFAULT), LevelBacklog::default());
         }
         self.reported = sums.values().map(|backlog| backlog.count).sum();

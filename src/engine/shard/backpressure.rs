@@ -1,9 +1,10 @@
 //! Slows new starts while compactions fall behind, so that RocksDB does not have to stall all writes.
 //!
 //! # Contract
-//! Under pressure, the starts of each namespace are spaced out, in proportion to their size. The spacing grows with the
-//! square of the pressure, so the rate settles where compactions keep up. A namespace that starts less than that is not
-//! affected, and neither is running work. A start that would wait for too long is rejected.
+//! The store reports how far compactions are behind as its *pressure*. Under pressure, the workflow starts of each
+//! namespace are spaced out, in proportion to their size. The spacing grows with the square of the pressure, so the
+//! rate settles where compactions keep up. A namespace that stays below that rate is not affected, and neither is
+//! running work. A start that would wait for too long is rejected.
 
 use std::time::Duration;
 

@@ -360,13 +360,6 @@ impl EntityCache {
         }
     }
 
-    /// Caches a batch of events that was just read or written.
-    pub fn push_recent(&mut self, key: &EntityKey, written: WrittenHistory) {
-        if let Some(cached) = self.loaded(key) {
-            cached.recent.push(written);
-        }
-    }
-
     /// Takes the entity's long polls, except those that wait for an open run to close.
     pub fn take_waiters(&mut self, key: &EntityKey) -> Vec<HistoryWaiter> {
         let mut waiters = self.loaded(key).map(CachedEntity::take_waiters).unwrap_or_default();

@@ -1,4 +1,7 @@
-//! The time that a shard's decisions use.
+//! The clock from which the actor takes the time of each step.
+//!
+//! Each batch stores its time in the Raft log, and the next leader continues from there. A shard's time therefore never
+//! goes backwards, even if the new leader's wall clock is behind.
 
 use std::time::Duration;
 

@@ -10,8 +10,9 @@
 //! Rows fire in the order of their times, except that namespaces with many overdue rows take turns with the others
 //! (`deadlines/lanes.rs`).
 //!
-//! The rows of a frozen namespace stay in the store, but scans pass over them and the actor drops their wakes. All
-//! slots are read again when a namespace thaws.
+//! A namespace is *frozen* while it is soft-deleted or held for a migration. Its rows stay in the store, but scans skip
+//! them and the actor drops their wakes. All slots are read again when a namespace *thaws*, that is, stops being
+//! frozen.
 
 mod lanes;
 mod near;
@@ -101,7 +102,11 @@ impl Deadlines {
             is_scanning: false,
             frozen: Arc::default(),
             thawed: 0..0,
-            lateness: histogram!("task_latency_queue", "operation" => "TimerActiveTaskWake", "service_name" => "history"),
+            lateness: histogram!(
+                "task_latency_queue",
+                "operation" => "TimerActiveTaskWake",
+                "service_name" => "history"
+            ),
         }
     }
 
@@ -507,7 +512,7 @@ mod tests {
         while let Some(next) = scan {
             deadlines.finish_scan(next.read(&store).unwrap());
             scan = deadlines.next_scan(0);
-            scans = scans + 1;
+            scans += 1;
         }
         assert_eq!((scans, deadlines.due(SECOND, &[])), (3, vec![neighbor]));
     }

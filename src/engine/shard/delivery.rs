@@ -63,7 +63,9 @@ pub fn finish_claim(
         ..
     } = claim;
     // After any other outcome the poll keeps waiting, and its own span may never be exported.
-    if let Some(trace) = trace.filter(|_| outcome == Outcome::Started) {
+    if outcome == Outcome::Started
+        && let Some(trace) = trace
+    {
         trace.finish(None);
     }
     deliver(
@@ -254,7 +256,9 @@ impl Delivery {
                 let event = activity.token.as_ref().map_or(0, |token| token.scheduled_event_id);
                 let found = find_event(page, event).map_err(|error| report_undecodable("history", &error))?;
                 let Some(Attributes::ActivityTaskScheduledEventAttributes(scheduled)) = found else {
-                    return Err(format!("the history lacks the scheduled event {event} of an activity"));
+                    return Err(format!(
+                        "an activity's scheduled event {event} is missing from the history"
+                    ));
                 };
                 activity.scheduled = Some(scheduled);
             }

@@ -1,12 +1,15 @@
-//! Tells the outbound job where a shard's call rows are, and when to look at them.
+//! Tells the outbound job where a shard's pending calls are stored, and when they are due.
+//!
+//! A *call row* stands for a Nexus request or a completion callback that must be sent. The actor reports new rows here,
+//! and the node's outbound job reads them from the store and makes the calls.
 //!
 //! # Contract
-//! The rows are the queue. For each destination, this module holds only a *floor* for each slot that may have any: a
-//! time at or before the slot's earliest row that is not being attempted. So memory does not grow with the number of
-//! calls, and an idle shard needs no scans.
+//! The calls are queued only in the store. For each destination, this module holds only a *floor* for each slot that
+//! may have any: a time at or before the slot's earliest row that is not being attempted. So memory does not grow with
+//! the number of calls, and an idle shard needs no scans.
 //!
-//! A namespace has floors for at most [`DESTINATIONS_MAX`] destinations. For the others, and for the rows of earlier
-//! epochs, a slot is marked for a *search*, which finds its destinations again.
+//! A namespace has floors for at most [`DESTINATIONS_MAX`] destinations. For further destinations, and for the rows of
+//! earlier epochs, a slot is marked for a *search*, in which the job scans the slot to find its destinations.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -105,9 +108,11 @@ impl DueCalls {
     /// Creates the state of an epoch that begins at `began`, with all `slots` marked for a search.
     pub fn new(slots: Range<Slot>, began: UnixNanos) -> Self {
         let mut searches = Floors::default();
-        slots
-            .filter(|_| !planted!(CallsForgotten))
-            .for_each(|slot| searches.lower(slot, began));
+        if !planted!(CallsForgotten) {
+            for slot in slots {
+                searches.lower(slot, began);
+            }
+        }
         let state = State {
             clock: ShardTime::new(began),
             queues: BTreeMap::new(),
@@ -173,7 +178,11 @@ impl DueCalls {
     /// Waits for slots whose search is due, and unmarks them. The caller must [`DueCalls::add`] what it finds.
     pub async fn next_search(&self) -> Vec<Slot> {
         self.wait(&self.searches_changed, |state, now| {
-            let (due, later): (Vec<_>, Vec<_>) = state.searches.oldest_first().into_iter().partition(|it| it.0 <= now);
+            let (due, later): (Vec<_>, Vec<_>) = state
+                .searches
+                .oldest_first()
+                .into_iter()
+                .partition(|(time, _)| *time <= now);
             if due.is_empty() {
                 return Err(state.searches.oldest());
             }
@@ -280,7 +289,8 @@ impl State {
 impl OpenCircuits {
     /// Records that a destination's breaker has opened.
     pub fn open(&self, destination: &Destination, until: Instant) {
-        let (mut open, now) = (self.0.lock(), Instant::now());
+        let mut open = self.0.lock();
+        let now = Instant::now();
         open.retain(|_, until| *until > now);
         open.insert(destination.clone(), until);
     }
@@ -296,13 +306,14 @@ impl OpenCircuits {
 
     /// Returns the names of up to `max` destinations of a namespace whose breakers are open.
     pub fn names(&self, namespace_id: &str, max: usize) -> Vec<String> {
-        let (open, now) = (self.0.lock(), Instant::now());
+        let open = self.0.lock();
+        let now = Instant::now();
         let own = open
             .range(Destination::new(namespace_id, "")..)
-            .take_while(|(it, _)| &*it.namespace_id == namespace_id);
+            .take_while(|(destination, _)| &*destination.namespace_id == namespace_id);
         own.filter(|(_, until)| **until > now)
             .take(max)
-            .map(|(it, _)| it.name.to_string())
+            .map(|(destination, _)| destination.name.to_string())
             .collect()
     }
 

@@ -1,9 +1,10 @@
-//! Tells the archiver where a shard's due rows are, and reports its backlog.
+//! Tells the archiver where a shard's *due rows* are stored, and reports how many there are. A due row marks a closed
+//! run that has yet to be archived.
 //!
 //! # Contract
-//! The rows are the queue. For each namespace, this module holds only their number and a *floor* for each slot that may
-//! have any: a time at or before the slot's oldest due row. So memory does not grow with the backlog, an idle shard
-//! needs no scans, and a scan starts behind the tombstones of the rows that are done.
+//! The runs are queued only in the store. For each namespace, this module holds only the number of due rows and a
+//! *floor* for each slot that may have any: a time at or before the slot's oldest due row. So memory does not grow with
+//! the backlog, an idle shard needs no scans, and a scan skips the tombstones of rows that were already deleted.
 //!
 //! The actor reports its rows after their batch is applied, and the archiver reports those of earlier epochs. Between
 //! [`DueRuns::take`] and [`DueRuns::put_back`], the archiver is responsible for the floors that it took.

@@ -2,9 +2,9 @@
 //! machine cannot perform.
 //!
 //! # Contract
-//! A reader task plans the deletion from the store while the entity's messages wait; the actor then adds the plan to
-//! a batch. No row needs to be decodable. Outbox rows and receipts that do decode are kept, so acknowledged messages
-//! are still delivered exactly once. Parents, children, schedules and callbacks are not told that the run has ended.
+//! A reader task plans the deletion from the store while the entity's messages wait; the actor then adds the plan to a
+//! batch. No row needs to be decodable. Outbox rows and receipts that are intact are kept, so acknowledged messages are
+//! still delivered exactly once. Parents, children, schedules and callbacks are not told that the run has ended.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -14,7 +14,7 @@ use bristlecone_machine::entity::load::Loader;
 use bristlecone_machine::entity::row::TaskKey;
 use bristlecone_machine::{Entity, Row, Usage};
 use bristlecone_proto::entity::input::Kind;
-use bristlecone_proto::entity::{EntityId, Input, Send};
+use bristlecone_proto::entity::{EntityId, Input};
 use bristlecone_proto::{Message, record};
 use bristlecone_runtime::UnixNanos;
 use bristlecone_storage::state::keys::{Attribute, EntityRow, Id, IndexValue, Key, RunRow, Slot, UsageRow};
@@ -48,11 +48,12 @@ pub struct ErasurePlan {
     pub run_ids: BTreeSet<String>,
     /// The task rows that are deleted.
     pub tasks: Vec<TaskKey>,
-    /// The times of the due rows that are deleted.
+    /// The times of the deleted rows that marked runs as due for archival.
     pub dues: Vec<UnixNanos>,
     /// Sequences of the outbox rows that are deleted.
     pub sends: Vec<u64>,
-    /// The change of the namespace's usage. A head that cannot be decoded stays in the counters.
+    /// The change of the namespace's usage. If a run's head row cannot be decoded, its size is unknown and is not
+    /// subtracted.
     pub usage: Usage,
     /// The remainder of the entity; `None` if only a closed run is deleted.
     pub left: Option<Entity>,
@@ -125,6 +126,7 @@ pub fn plan(
         usage,
         left: None,
     };
+
     let current = current_runs(store, slot, id)?;
     let is_entire_entity = match &erasure.target {
         Target::Current | Target::Everything => true,
@@ -134,11 +136,13 @@ pub fn plan(
             current.contains(run_id)
         }
     };
+
     if is_entire_entity && is_quarantined {
         erasure.run_ids.extend(current);
         erasure.plan_entity(store, slot, id, now)?;
     }
     erasure.plan_runs(store, slot, id)?;
+
     rows::write(slot, id, &Row::Usage(erasure.usage), &mut erasure.rows);
     let counter = Key::Usage {
         namespace: Id::new(&id.namespace_id),
@@ -161,6 +165,7 @@ fn current_runs(store: &dyn Read, slot: Slot, id: &EntityId) -> Result<BTreeSet<
         .filter(|run_id| !run_id.is_empty())
         .into_iter()
         .collect();
+
     let workflow_id = IndexValue::Keyword {
         value: id.encoded_id.as_str().into(),
     };
@@ -195,6 +200,7 @@ impl ErasurePlan {
                 })?;
             }
         }
+
         visit(
             store,
             &keys::archive_due_from(slot, namespace_id, i64::MIN),
@@ -207,8 +213,9 @@ impl ErasurePlan {
                 }
             },
         )?;
+
         visit(store, &keys::calls_of_namespace(slot, namespace_id), |raw, key, _| {
-            // Callbacks belong to the entity.
+            // Callbacks belong to the entity and not to a run, so `plan_callbacks` deletes them.
             if let Some(Key::Call { run, kind, .. }) = key
                 && kind != CallKind::Callback as u8
                 && self.run_ids.contains(&run.to_string())
@@ -216,6 +223,7 @@ impl ErasurePlan {
                 self.rows.delete(raw);
             }
         })?;
+
         visit(store, &keys::tasks(slot), |raw, key, _| {
             if let Some(Key::Task {
                 namespace,
@@ -273,6 +281,7 @@ impl ErasurePlan {
             },
         )?;
         self.plan_callbacks(store, slot, id)?;
+
         let mut last_kept = None;
         visit(
             store,
@@ -281,12 +290,12 @@ impl ErasurePlan {
                 let Some(Key::Outbox { sequence, .. }) = key else {
                     return self.rows.delete(raw);
                 };
-                match Send::decode(value) {
+                match loader::outbox_message(sequence, value) {
                     Ok(send) if keeps_messages => {
                         last_kept = Some(sequence);
                         left.row(Row::Send {
                             sequence,
-                            send: Some(send.into()),
+                            send: Some(send),
                         });
                     }
                     _ => {
@@ -306,6 +315,7 @@ impl ErasurePlan {
             rows::write(slot, id, &record, &mut self.rows);
             left.row(record);
         }
+
         visit(store, &keys::deadlines(slot), |raw, key, _| {
             if let Some(Key::Deadline {
                 namespace, workflow, ..
@@ -351,4 +361,39 @@ fn visit(store: &dyn Read, range: &KeyRange, mut row: impl FnMut(&[u8], Option<K
         row(key, Key::parse(key).ok().map(|(_, parsed)| parsed), value);
         ControlFlow::Continue(())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use bristlecone_proto::entity::Send;
+    use bristlecone_storage::state::{RocksOptions, RocksStore, StateStore};
+
+    use super::*;
+    use crate::loader::LoadError;
+    use crate::shard::EntityKey;
+
+    #[test]
+    fn an_entity_without_a_required_field_is_corrupt_and_can_be_erased() {
+        let store = RocksStore::in_memory(RocksOptions::small()).unwrap();
+        let id = EntityKey::new("n", "sender").to_id();
+        let without_target = Row::Send {
+            sequence: 1,
+            send: Some(Send::default().into()),
+        };
+        let mut batch = BatchBuilder::new();
+        rows::write(0, &id, &Row::Entity(Some(Default::default())), &mut batch);
+        rows::write(0, &id, &without_target, &mut batch);
+        store.write(&[batch.finish().unwrap()]).unwrap();
+
+        let error = loader::entity(&store, 0, &id).unwrap_err();
+        assert!(
+            matches!(&error, LoadError::Corrupt(reason) if reason.contains("Send.target")),
+            "{error}"
+        );
+
+        let erasure = plan(&store, 0, &id, Target::Current, true, 0).unwrap();
+        assert_eq!(erasure.sends, [1]);
+        store.write(&[erasure.rows.finish().unwrap()]).unwrap();
+        assert!(loader::entity(&store, 0, &id).unwrap().record.is_none());
+    }
 }

@@ -1,8 +1,8 @@
-//! Loads entities and runs on reader tasks.
+//! Loads entities and runs from the store on background *reader tasks*, so that the actor does not wait for the disk.
 //!
 //! # Contract
-//! Each reader task reserves memory in the `entities` account. When the account is full, a shard still runs one reader
-//! task at a time, so committed work always makes progress.
+//! Each reader task reserves memory in the `entities` account of the node's memory budget. When the account is full, a
+//! shard still runs one reader task at a time, so committed work always makes progress.
 
 use std::time::Duration;
 

@@ -1,15 +1,18 @@
 //! Prevents stale metadata from causing a final decision.
 //!
+//! Each node has its own copy of the cluster's metadata, which can lag. A metadata *read barrier* waits until the copy
+//! has every change that was committed before the barrier began.
+//!
 //! # Contract
-//! A step may reject or drop something because the metadata lacks a namespace, search attribute or Nexus endpoint. Such
-//! a step is discarded unless its message has already waited for a metadata read barrier. The message then waits for a
-//! barrier, ahead of the entity's later messages, and is decided again. If the barrier fails, it gets a retryable
-//! error. Other entities are not delayed.
+//! A step may reject or drop something because a namespace, search attribute or Nexus endpoint is missing from the
+//! metadata. Such a step is discarded unless its message has already waited for a metadata read barrier. The message
+//! then waits for a barrier, ahead of the entity's later messages, and is decided again. If the barrier fails, it gets
+//! a retryable error. Other entities are not delayed.
 //!
 //! A leader with stale metadata would still accept writes for a deleted namespace. A deletion therefore *fences* every
 //! shard before it frees the namespace's name or removes any data. To fence a shard, its leader passes a metadata read
 //! barrier and then commits its *meta index* (the last log index of the meta group that it has applied) to the shard's
-//! cursor. No later epoch starts on a node that has not applied that index.
+//! log. No later epoch starts on a node that has not applied that index.
 
 use std::cell::Cell;
 
@@ -55,7 +58,7 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// Returns whether the step looked for something that the view lacks.
+    /// Returns whether the step looked for something that is missing from the view.
     pub fn missed(&self) -> bool {
         self.missed.get()
     }
@@ -115,7 +118,7 @@ impl NamespaceLookup for Lookup<'_> {
     fn wants_silent_attempt(&self, namespace_id: &str, task_queue: &str, version: &str, worker: &str) -> bool {
         let queue = LimitedQueue::new(namespace_id, task_queue);
         self.permits
-            .is_some_and(|it| it.wants_silent_attempt(&queue, version, worker))
+            .is_some_and(|permits| permits.wants_silent_attempt(&queue, version, worker))
     }
 
     fn has_dispatch_limit(&self, namespace_id: &str, task_queue: &str) -> bool {

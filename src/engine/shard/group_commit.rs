@@ -1,24 +1,28 @@
 //! Decides how long a small batch waits for more requests, so that they share the fixed cost of a commit.
 //!
-//! A shard commits as soon as it can. Under a moderate load nearly every request then gets its own commit, and the
-//! commits use up all the CPU time there is. A pause between them gives that time back. All shards of a node pause
-//! until the same instant, the end of the current *window*, so their entries share syncs, socket writes and wake-ups.
+//! Without this module, a shard would commit as soon as it could. Under a moderate load, nearly every request would get
+//! its own commit, and the commits would use all available CPU time. A short pause between commits frees that time. All
+//! shards of a node pause until the same instant, the end of the current *window*, so their entries share syncs, socket
+//! writes and wake-ups.
 //!
 //! # Contract
 //! A batch waits only if both of these hold, so an idle node and a single caller get no added latency:
-//! - CPU time is scarce (`platform::cpu_pressure`). The window grows with the pressure, which it lowers in turn.
+//! - CPU time is scarce (`platform::cpu_pressure`). The window grows with the pressure, and a longer window in turn
+//!   lowers the pressure.
 //! - Changes arrive while the node is *busy*, which means that another change waits or is in flight in any of its
 //!   shards. The window grows with their rate, up to [`WINDOW_FULL`]. It must not follow the size of batches, because
-//!   that depends on the window: small batches would stay small.
+//!   their size depends on the window: small batches would stay small.
 //!
 //! Three things make a window longer, but never longer than [`WINDOW_MAX`]:
 //! - Each shard pays for its own entry, so the window is stretched if many changes are spread over many shards.
 //! - Among many callers, some can wait while the others keep the CPU busy. There are at least as many callers as the
-//!   node has recently had changes in flight at once.
-//! - While tasks wait for polls, a prompt commit gains nothing. A worker that is short of slots has a backlog too, but
-//!   it waits for its completions. Workers have at least as many slots as they have taken tasks between two commits.
+//!   node has recently had changes in flight at the same time.
+//! - While tasks wait for polls, a prompt commit gains nothing. The exception is a worker with no free task slots,
+//!   which cannot poll until its completions are committed. The window is therefore limited by the number of slots.
+//!   Workers have at least as many slots as they have taken tasks between two commits.
 //!
-//! The last two rules count callers and slots, and need only a low rate. So they also work on a slow machine.
+//! The last two rules count callers and slots, and take effect at a low rate of changes, so they also work on a slow
+//! machine.
 //!
 //! A shard whose commits take longer than a window does not pause. A pause only delays decisions, and is no different
 //! from a slow commit.

@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! Events below a run's next event id never change, so they are read outside the actor, from any replica that has
-//! applied them. A replica may be behind, even if its node believes that it is the leader. A replica that lacks some of
-//! the requested events therefore returns an error, never a shorter page.
+//! applied them. A replica may be behind, even if its node believes that it is the leader. A replica that is missing
+//! some of the requested events therefore returns an error, never a shorter page.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -116,7 +116,7 @@ pub fn find_event(page: EventPage, event_id: i64) -> Result<Option<Attributes>, 
         } else {
             index.and_then(nth).transpose()?
         };
-        // Ids are consecutive, so the guess is wrong only if the batch lacks the event or is corrupt.
+        // Ids are consecutive, so the guess is wrong only if the batch does not contain the event or is corrupt.
         let found = match guessed.filter(|event| event.event_id == event_id) {
             Some(event) => Some(event),
             None => History::decode(batch)?

@@ -1,4 +1,8 @@
-//! Runs one actor per epoch for as long as this node leads the shard.
+//! Starts and restarts a shard's actor for as long as this node leads the shard.
+//!
+//! Each replica has one host task. An *epoch* is the lifetime of one actor. When an epoch ends, for example after a
+//! failed commit, the host fails the waiting callers and discards the actor's memory, which may no longer match the
+//! log. Only the soft starts are passed to the next actor (`actor/hand_over.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +34,8 @@ pub struct Host {
     soft_starts: SoftStarts,
     /// True while no actor runs and `soft_starts` is empty.
     is_idle: watch::Sender<bool>,
-    /// If this node split the shard off and its slots have had no leader since: when their parent stopped serving them.
+    /// When the parent shard stopped serving these slots, for the metric of a split's pause. Set only if this node made
+    /// the split, and only until the new shard has its first leader.
     paused_at: Option<Instant>,
 }
 
@@ -48,6 +53,7 @@ pub(super) fn new(
     let (stopping, stop) = watch::channel(false);
     let is_idle = watch::Sender::new(true);
     let monitor = Arc::new(Monitor::default());
+
     let shard = Shard {
         group: group.clone(),
         mailbox: mailbox.clone(),
@@ -98,11 +104,13 @@ impl Host {
             } else if leads && self.wants_epoch() {
                 self.split_without_actor().await;
             }
+
             if leadership.borrow().leader.is_some_and(|leader| leader != self.ctx.me) {
                 self.soft_starts = SoftStarts::new();
                 self.paused_at = None;
             }
             self.is_idle.send_replace(self.soft_starts.is_empty());
+
             // A sender that saw this node as leader a moment ago may still have queued a message.
             for message in self.channels.mailbox.drain() {
                 reject(message, CallError::NotLeader { hint: None });
@@ -110,6 +118,7 @@ impl Host {
             if has_split {
                 continue;
             }
+
             tokio::select! {
                 () = self.channels.mailbox.arrived() => {}
                 changed = leadership.changed() => {
@@ -137,11 +146,12 @@ impl Host {
         !is_behind_fence(&self.group, &self.ctx.metadata)
     }
 
-    /// A split needs neither a clock nor current metadata, and its intent excludes most moves.
+    /// Splits the shard although no actor can run. A split needs neither a good clock nor current metadata. It must not
+    /// wait for them, because a pending split blocks most replica moves.
     async fn split_without_actor(&mut self) {
         if self.channels.split.due(&self.group).is_some()
             && let Ok(epoch) = self.group.begin().await
-            // Only now is the extent guaranteed to be current.
+            // Check again, because the shard's slot range is known to be current only after the epoch has begun.
             && let Some(due) = self.channels.split.due(&self.group)
         {
             split::commit(&self.ctx, &mut Proposer::new(self.group.clone(), epoch), due).await;
@@ -159,10 +169,11 @@ impl Host {
                 return None;
             }
         };
-        // Check again: only now is the cursor guaranteed to be current.
+        // Check again, because the shard's last fence is known to be applied only after the epoch has begun.
         if !self.has_fenced_metadata() {
             return None;
         }
+
         let mut actor = Actor::recover(Arc::clone(&self.ctx), self.group.clone(), epoch, self.channels.clone())?;
         actor.inherit(std::mem::take(&mut self.soft_starts));
         self.is_idle.send_replace(false);
@@ -172,7 +183,8 @@ impl Host {
         if let Some(paused_at) = self.paused_at.take() {
             histogram!("shard_split_pause").record(paused_at.elapsed());
         }
-        // The jobs are gone only if the node is stopping.
+
+        // Sending to the archiver or the outbound job fails only if the node is stopping.
         drop(self.ctx.archiver.send(actor.due_runs()));
         let (_epoch_lasts, ended) = watch::channel(());
         drop(self.ctx.outbound.send(CallEpoch {
@@ -187,7 +199,9 @@ impl Host {
             "shard leadership acquired"
         );
         counter!("sharditem_created_count", "service_name" => "history").increment(1);
+
         let reason = actor.run(began, began_at).await;
+
         counter!("sharditem_removed_count", "service_name" => "history").increment(1);
         if !matches!(
             reason,
@@ -198,6 +212,7 @@ impl Host {
         self.leads.send_replace(false);
         self.channels.monitor.epoch_ended(self.group.id(), reason);
         tracing::info!(group = self.group.id(), %reason, "shard epoch ended");
+
         let outcome = match reason {
             EpochEndReason::LeadershipTransfer | EpochEndReason::NotLeader | EpochEndReason::Held => {
                 CallError::NotLeader {
@@ -207,7 +222,8 @@ impl Host {
             EpochEndReason::Split | EpochEndReason::Audit => CallError::NotLeader { hint: None },
             EpochEndReason::Unknown | EpochEndReason::Storage => CallError::Unknown,
         };
-        // After a completed hand-over, only those starts are left that cannot be persisted.
+        // If the actor stopped for a pause that is still in effect, it has persisted every soft start that it could.
+        // Drop the rest, or the paused shard would keep starting epochs for them.
         if reason != EpochEndReason::LeadershipTransfer || !*self.channels.stop.borrow() {
             self.soft_starts = actor.take_soft_starts();
         }

@@ -1,4 +1,5 @@
-//! The actor's mailbox: bounded lanes, each served round-robin by namespace.
+//! The actor's input queue. It has a bounded *lane* for each class of request, so that one class cannot delay the
+//! others. Within a lane, namespaces are served round-robin.
 //!
 //! # Contract
 //! A sender never waits for space. A full lane rejects the message, and the caller gets `RESOURCE_EXHAUSTED`.
@@ -13,7 +14,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::memory::{Budget, Charge, Exhausted, Priority, weigh};
+use bristlecone_base::memory::{Budget, Charge, Exhausted, weigh};
 use bristlecone_machine as machine;
 use bristlecone_machine::input::{Lane, Properties};
 use bristlecone_proto::entity::{
@@ -21,7 +22,7 @@ use bristlecone_proto::entity::{
 };
 use bristlecone_proto::node::{OfferedTask, QueueKey};
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
-use bristlecone_proto::{Message, node};
+use bristlecone_proto::{Message, Priority, node};
 use bristlecone_runtime::planted;
 use bristlecone_storage::state::keys::Slot;
 use parking_lot::Mutex;
@@ -622,7 +623,9 @@ mod tests {
             message.deadline = Some(Instant::now());
             mailbox.push(message).is_ok()
         };
-        assert!((0..ENTITY_MAX).all(|_| call("busy", 0)));
+        for _ in 0..ENTITY_MAX {
+            assert!(call("busy", 0));
+        }
         assert!(!call("busy", 0), "the entity is at its cap");
         mailbox
             .push(wake("busy", 0))

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::memory::{Budget, Charge, Exhausted, LARGE_BYTES, Priority, Tenant, weigh};
+use bristlecone_base::memory::{Budget, Charge, Exhausted, LARGE_BYTES, Tenant, weigh};
 use bristlecone_machine::entity::cold::ColdId;
 use bristlecone_machine::entity::rows::Rows;
 use bristlecone_machine::input::Properties;
@@ -16,11 +16,11 @@ use bristlecone_machine::{Entity, Row, Run, Step};
 use bristlecone_proto::entity::{Input, input};
 use bristlecone_proto::temporal::api::command::v1::Command;
 use bristlecone_proto::temporal::api::update::v1::Request as UpdateRequest;
-use bristlecone_proto::{Message, Name};
+use bristlecone_proto::{Message, Name, Priority};
 use tokio::time::Instant;
 
+use super::CallError;
 use super::cache::{CachedEntity, EntityCache};
-use super::{CallError, EntityKey};
 
 /// How often the cache is swept for cancelled callers.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -91,8 +91,7 @@ impl CacheBudget {
     }
 
     /// Updates an entity's charge after `loaded` bytes of it were loaded, or a step wrote `written` bytes of rows.
-    pub fn reweigh(&self, entities: &mut EntityCache, key: &EntityKey, loaded: usize, written: usize) {
-        let Some(cached) = entities.loaded(key) else { return };
+    pub fn reweigh(&self, cached: &mut CachedEntity, loaded: usize, written: usize) {
         cached.weight.weighed += loaded;
         cached.weight.payloads_bound += loaded;
         cached.weight.written += written;
@@ -175,12 +174,18 @@ pub fn check_pinning(budget: &Budget, entity: &Entity, input: &Input, step: &Ste
 pub fn check_growth(budget: &Budget, cached: &mut CachedEntity, step: &Step, written: usize) -> Result<(), CallError> {
     let bytes_max = budget.responses.capacity() / 100 * STATE_PERCENT;
     // A loose bound would make a large entity be weighed every few steps, so weigh the step's own rows instead.
-    let added = (cached.weight.bytes() > LARGE_BYTES)
-        .then(|| weigh_task_rows(&step.rows))
-        .flatten();
+    let added = if cached.weight.bytes() > LARGE_BYTES {
+        weigh_task_rows(&step.rows)
+    } else {
+        None
+    };
     let bound = &mut cached.weight.payloads_bound;
     *bound = bound.saturating_add(added.unwrap_or(written.saturating_mul(AMPLIFICATION_MAX)));
-    let Some(next) = step.next.as_ref().filter(|_| *bound > bytes_max) else {
+    if *bound <= bytes_max {
+        return Ok(());
+    }
+
+    let Some(next) = &step.next else {
         return Ok(());
     };
     let after = weigh_payloads(next);
@@ -304,7 +309,7 @@ pub fn weigh_entity(entity: &Entity) -> usize {
     let schedule = entity
         .schedule
         .iter()
-        .map(|it| 2 * weigh(&*it.definition) + weigh(&*it.head) + weigh(&*it.result));
+        .map(|schedule| 2 * weigh(&*schedule.definition) + weigh(&*schedule.head) + weigh(&*schedule.result));
     ENTITY_BYTES
         + 3 * entity.id.encoded_id.len()
         + entity.record.as_ref().map_or(0, Message::encoded_len)

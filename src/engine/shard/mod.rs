@@ -1,8 +1,9 @@
 //! Shards. On a shard's leader, a single actor makes all of the shard's decisions, one batch at a time.
 //!
-//! A [`Shard`] handle puts messages into the mailbox. While this node leads, `host` runs one actor per epoch. The actor
-//! loads each message's entity, runs the state machine, adds the resulting rows to a batch, and proposes the batch to
-//! Raft. Most other modules here are components of the actor, each owning one part of its in-memory state.
+//! A [`Shard`] handle puts messages into the mailbox. While this node leads, `host` runs one actor per *epoch*, which
+//! is a period in which the actor's in-memory state is valid. The actor loads each message's entity, runs the state
+//! machine, adds the resulting rows to a batch, and proposes the batch to Raft. Most other modules here are components
+//! of the actor, each owning one part of its in-memory state.
 //!
 //! # Contract
 //! Whenever the actor decides a message, its memory equals the applied state plus the batch that it is building.
@@ -66,6 +67,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bristlecone_machine::input::Properties;
+use bristlecone_proto::Priority;
 use bristlecone_proto::entity::{EntityId, Input, Reply, StickyUnavailable, input};
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::node::{
@@ -73,6 +75,7 @@ use bristlecone_proto::node::{
 };
 use bristlecone_proto::temporal::api::history::v1::History;
 use bristlecone_proto::temporal::api::workflowservice::v1::{QueryWorkflowRequest, RespondQueryTaskCompletedRequest};
+use bristlecone_proto::{Required, reply};
 use bristlecone_raft::Group;
 use bristlecone_runtime::{Clock, Entropy, Tasks, UnixNanos, compute};
 use bristlecone_storage::state::StateStore;
@@ -92,11 +95,11 @@ pub use quotas::{NoRoom, Quotas};
 pub use test_clock::{TestClock, Unbalanced};
 pub use wide_batches::WideBatches;
 
-use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::live_charts::Statistics;
-use bristlecone_base::memory::{Budget, Exhausted, Priority, Tenant, decoded_bytes, weigh, weigh_encoded};
+use bristlecone_base::memory::{Budget, Exhausted, Tenant, decoded_bytes, weigh, weigh_encoded};
 use bristlecone_base::node_health::{Clocks, ReadFailures};
 use bristlecone_base::traces::{self, Tracer};
+use bristlecone_config::DynamicConfig;
 use mailbox::{Body, Mailbox, QueryEvent, ReplyTo, Responder, ShardMessage};
 use traced::RequestTrace;
 
@@ -154,7 +157,7 @@ pub enum CallError {
         hint: Option<u64>,
     },
     /// Not executed: the slot belongs to another shard.
-    #[error("another shard owns the slot")]
+    #[error("the request was sent to a shard that does not own its hash slot")]
     WrongShard,
     /// Not executed: the shard is overloaded.
     #[error("the shard is overloaded")]
@@ -184,7 +187,7 @@ pub enum CallError {
     #[error("the shard's leader cannot confirm that its copy of the cluster's metadata is current; retry")]
     StaleMetadata,
     /// Not executed: the call would terminate or delete something, and that cannot be recorded.
-    #[error("the shard's leader cannot write its audit log, so it terminates and deletes nothing")]
+    #[error("the shard's leader cannot write its audit log, so it refuses terminations and deletions")]
     AuditFailed,
 }
 
@@ -319,7 +322,10 @@ impl Shard {
             .await
             .is_err()
         {
-            tracing::info!(group = self.group.id(), "shard did not commit its last batch in time");
+            tracing::info!(
+                group = self.group.id(),
+                "timed out waiting for a pausing shard to commit its last batch"
+            );
         }
         paused
     }
@@ -408,7 +414,10 @@ impl Shard {
     /// # Errors
     /// As for [`Shard::call`].
     pub async fn await_history(&self, head: AwaitHistory, deadline: Instant) -> Result<Reply, CallError> {
-        let entity = head.entity.clone().unwrap_or_default();
+        let entity = match head.entity.clone().required("AwaitHistory.entity") {
+            Ok(entity) => entity,
+            Err(missing) => return Ok(reply::rejected(missing.into())),
+        };
         let (respond, reply) = self.responder(&entity, weigh(&head), Priority::of_reader(head.wait_after_event_id))?;
         self.send(entity, Body::AwaitHistory { head, respond }, Some(deadline))?;
         reply.await.unwrap_or(Err(CallError::Unknown))
@@ -481,7 +490,7 @@ impl Shard {
         if !*self.leads.borrow() {
             let leadership = *self.group.leadership().borrow();
             return Err(CallError::NotLeader {
-                hint: leadership.leader.filter(|_| !leadership.is_local),
+                hint: if leadership.is_local { None } else { leadership.leader },
             });
         }
         self.mailbox
@@ -545,7 +554,7 @@ impl Shards {
         self.by_group.read().get(&group_id).cloned()
     }
 
-    /// Returns what aligns the commits of these shards.
+    /// Returns the shared state that makes these shards commit at the same time.
     pub fn group_commit(&self) -> &GroupCommit {
         &self.group_commit
     }
@@ -632,14 +641,13 @@ impl LocalShards for Shards {
     /// Asks a shard to start a task that a broker matched with a poll.
     fn submit_claim(&self, claim: Claim) -> Option<oneshot::Receiver<Outcome>> {
         // An offer outlives a split, but a ticket is valid only in the shard for which it was issued.
-        let entity = claim.task.as_ref()?.entity.as_ref()?;
+        let entity = claim.task.as_ref()?.entity.clone()?;
         let shard = self.of_slot(slot_of(&entity.namespace_id, &entity.encoded_id), claim.group_id);
         let shard = shard.filter(|shard| claim.ticket.is_none() || shard.group.id() == claim.group_id);
         let (Some(shard), Some(queue), Some(task), Some(poll)) = (shard, claim.queue, claim.task, claim.poll) else {
             return None;
         };
         let (done, outcome) = oneshot::channel();
-        let entity = task.entity.clone().unwrap_or_default();
         let backlog_count_hint = claim.backlog_count_hint;
         let poller_delta = claim.poller_delta;
         let trace = shard
@@ -670,7 +678,10 @@ impl LocalShards for Shards {
             return;
         }
         let Some(task) = result.task else { return };
-        let entity = task.entity.unwrap_or_default();
+        let entity = match task.entity.required("OfferedTask.entity") {
+            Ok(entity) => entity,
+            Err(error) => return tracing::error!(%error, "ignoring an invalid claim result from a broker"),
+        };
         let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
         let Some(shard) = self.of_slot(slot, result.group_id) else {
             return;

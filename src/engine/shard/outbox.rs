@@ -1,9 +1,12 @@
 //! Delivers messages between entities: at least once, and in order for each sender and receiver.
 //!
+//! A step that affects another entity, such as a child workflow, writes an *outbox row*. Once that row is applied, the
+//! actor spawns a task that delivers it. The receiver stores its reply in a *receipt*, to recognize duplicates.
+//!
 //! # Contract
 //! An outbox row remains until its sender has applied the reply. Each (sender, receiver) pair has one message in flight
 //! at a time. Failed deliveries are retried indefinitely with exponential backoff, and the receiver deduplicates them
-//! with a receipt. The retries end when the row is changed or deleted, as when its sender withdraws it.
+//! with a receipt. The retries end when the row is changed or deleted, as when its sender aborts it.
 //!
 //! | Crash after | Stored state | Recovery |
 //! |---|---|---|
@@ -23,9 +26,9 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::memory::{Budget, Charge, Tenant, weigh};
 use bristlecone_base::prometheus::Operation;
+use bristlecone_config::DynamicConfig;
 use bristlecone_machine::needs_redelivery;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, Send, input};
@@ -108,6 +111,7 @@ impl Outbox {
             }
             return;
         }
+
         queue.push_back((sequence, send));
         if queue.len() == 1 {
             self.ready.push(pair);
@@ -191,7 +195,8 @@ impl Outbox {
 
     /// Takes the queue heads that are ready to be sent.
     fn take_ready(&mut self) -> Vec<(EntityKey, u64, Send)> {
-        // A pair is listed twice if its head was settled before it was sent, by a reply to an earlier epoch.
+        // A pair is listed twice if a reply to an earlier epoch's delivery removed its first message before it was
+        // sent.
         let mut ready = std::mem::take(&mut self.ready);
         let mut seen = HashSet::new();
         ready.retain(|pair| seen.insert(pair.clone()));
@@ -252,15 +257,17 @@ pub async fn deliver(mut from: Sender, token: DeliveryToken, sender: EntityId, s
     let Some(reply) = attempt(&mut from, &token, &send, origin, reports).await else {
         return;
     };
+
     let answer = OutboxReply {
         sequence,
         run_id: send.run_id,
         reply: Some(reply.into()),
     };
     let mut message = ShardMessage::one_way(sender, input::Kind::OutboxReply(answer));
+    let mut retries = REPLY_RETRY.begin();
     while let Err(back) = from.mailbox.push(message) {
         message = *back;
-        tokio::time::sleep(REPLY_RETRY.pause_after(1)).await;
+        retries.pause().await;
     }
 }
 
@@ -294,9 +301,15 @@ async fn attempt(
     let first_began = Instant::now();
     let target = send.target.as_ref()?;
     let kind = &send.input.as_ref()?.kind;
+
+    let mut retries = RETRY.begin();
     let mut attempts = 0u32;
     loop {
-        let valid_until = from.valid_until().await.filter(|_| token.is_valid())?;
+        let valid_until = from.valid_until().await?;
+        if !token.is_valid() {
+            return None;
+        }
+
         let input = Input {
             kind: kind.clone(),
             origin: Some(Origin {
@@ -310,6 +323,7 @@ async fn attempt(
             Ok(reply) => (reply, false),
             Err(rejection) => (reply::rejected(rejection), false),
         };
+
         sends.record(began.elapsed(), !is_final);
         attempts = attempts.saturating_add(1);
         if is_final {
@@ -318,10 +332,11 @@ async fn attempt(
             metrics::histogram!("task_attempt", &labels).record(attempts);
             return Some(reply);
         }
+
         if let Some(ReplyKind::Rejected(rejection)) = &reply.kind {
             reports.failed(rejection, &from.mailbox);
         }
-        tokio::time::sleep(RETRY.pause_after(attempts)).await;
+        retries.pause().await;
     }
 }
 
@@ -332,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_delivery_stops_when_its_row_is_withdrawn_or_deleted() {
+    fn a_delivery_stops_when_its_row_is_aborted_or_deleted() {
         let sender = EntityKey::new("n", "schedule");
         let mut outbox = Outbox::default();
         let send = Send {
@@ -348,13 +363,13 @@ mod tests {
             "the row has not changed"
         );
 
-        let withdrawn = Send {
-            state: State::Withdrawn.into(),
+        let aborted = Send {
+            state: State::Aborted.into(),
             ..send
         };
-        outbox.added(&sender, 1, withdrawn.clone());
+        outbox.added(&sender, 1, aborted.clone());
         assert!(!first.is_valid());
-        assert_eq!(outbox.take_ready(), [(sender.clone(), 1, withdrawn)]);
+        assert_eq!(outbox.take_ready(), [(sender.clone(), 1, aborted)]);
         let second = outbox.begin_delivery(&sender, 1);
         outbox.removed(&sender, 1);
         assert!(!second.is_valid());

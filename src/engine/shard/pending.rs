@@ -1,8 +1,11 @@
-//! The batch that is being built, and everything that must wait until it commits.
+//! The batch that the actor is building, and everything that must wait until it commits.
+//!
+//! Each step adds its rows here, with its reply and its other effects. `actor/commit.rs` proposes all the rows as one
+//! Raft entry, and performs the effects only if that succeeds.
 
 use bristlecone_base::live_charts::RunCounts;
-use bristlecone_machine::Entity;
 use bristlecone_machine::activity::commands;
+use bristlecone_machine::{Entity, Row};
 use bristlecone_proto::entity::{ActivityTaskToken, EntityId, Reply, input};
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::record::Visibility;
@@ -22,7 +25,7 @@ use super::{CallError, EntityKey};
 #[derive(Debug, Default)]
 pub struct PendingBatch {
     rows: BatchBuilder,
-    /// The meta index that a fence commits; 0 if the batch has no fence.
+    /// The metadata log index that a fence commits (`freshness.rs`), or 0 if the batch has no fence.
     meta_index: u64,
     effects: Effects,
 }
@@ -36,9 +39,9 @@ pub struct Effects {
     pub touched: Vec<EntityKey>,
     /// Deleted outbox rows, as sender, sequence and receiver. Their receipts can be deleted.
     pub delivered: Vec<(EntityId, u64, EntityId)>,
-    /// Due rows that the batch writes or deletes.
+    /// Changes to the rows that mark runs as due for archival.
     pub due_changes: Vec<DueChange>,
-    /// Call rows that the batch writes.
+    /// The Nexus calls and callbacks that the batch schedules.
     pub calls: Vec<NewCall>,
     /// The closed runs whose records the batch writes.
     pub closed: ClosedRuns,
@@ -48,7 +51,7 @@ pub struct Effects {
     pub runs: RunCounts,
     /// The terminations and deletions that must be in the audit log before the batch is proposed.
     pub audited: Vec<Removal>,
-    /// Those that the audit log only counts.
+    /// The routine removals that the audit log only counts.
     pub counted: Vec<Removal>,
 }
 
@@ -135,12 +138,12 @@ impl PendingBatch {
         self.effects.delivered.push((sender, sequence, receiver));
     }
 
-    /// Records that the batch writes or deletes a due row.
+    /// Records that the batch writes or deletes a row that marks a run as due for archival.
     pub fn due_changed(&mut self, change: DueChange) {
         self.effects.due_changes.push(change);
     }
 
-    /// Records that the batch writes a call row.
+    /// Records that the batch schedules a Nexus call or a callback.
     pub fn call_added(&mut self, call: NewCall) {
         self.effects.calls.push(call);
     }
@@ -164,12 +167,16 @@ impl PendingBatch {
 
     /// Adds a step's metrics.
     pub fn record_metrics(&mut self, transition: &Transition<'_>) {
-        // An imported run has not started or closed here.
+        // An imported run did not start or close in this cluster, so it is not counted.
         if matches!(transition.input.kind, Some(input::Kind::Import(_))) {
             return;
         }
         self.effects.metrics.record(transition);
-        self.effects.runs.add(transition.step);
+        for row in &transition.step.rows {
+            if let Row::History { events, .. } = row {
+                self.effects.runs.add(events);
+            }
+        }
     }
 
     /// Takes the writes, the fence's meta index and the effects, and leaves an empty batch.

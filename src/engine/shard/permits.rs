@@ -2,12 +2,15 @@
 //! Running workflows count as the attempts of their namespace's start queue.
 //!
 //! # Contract
-//! This is the shard's half of the protocol in `matching::limiter`. For each limited queue, the shard stores an
-//! *owner*: the ballot of the only broker that may start attempts, and the floor below which that broker's tickets are
-//! void. The owner only ever moves to a higher ballot or a higher floor.
+//! This is the shard's half of the protocol in `matching::limiter`. Each running attempt has a *permit* row. To start
+//! an attempt, a broker sends a numbered, single-use *ticket*. For each limited queue, the shard stores an *owner*,
+//! which has two parts: the *ballot* that identifies the only broker that may start attempts, and the *floor*, which is
+//! the number below which that broker's tickets are invalid. The owner only ever moves to a higher ballot or a higher
+//! floor.
 //!
-//! Each accepted count request begins a *stream* of reports: a full one, followed by the changes of each batch. A
-//! stream ends with the epoch, and the next leader accepts no ticket until it has been asked to count again.
+//! A broker asks the shard to count its permits. Each accepted request begins a *stream* of reports: a full report,
+//! followed by the changes of each batch. A stream ends with the epoch, and the next leader accepts no ticket until it
+//! has been asked to count again.
 //!
 //! A new leader reads the rows in the background. Until it has them all it accepts no count request, and so no ticket.
 //! It only notes the rows that change, and applies those changes again to the result of the read.

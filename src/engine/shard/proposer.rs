@@ -151,7 +151,8 @@ impl Proposer {
     pub fn confirmed(&mut self, began_at: UnixNanos) {
         self.led_at = began_at;
         if self.began >= self.round_trip_expires {
-            (self.round_trip, self.round_trip_expires) = (self.group.round_trip(), self.began + ROUND_TRIP_REUSE);
+            self.round_trip = self.group.round_trip();
+            self.round_trip_expires = self.began + ROUND_TRIP_REUSE;
         }
         self.lease_ends = self.began + LEASE + self.round_trip.allowance(Wait::SoftStartLease);
     }
@@ -185,7 +186,7 @@ impl Proposer {
         time: UnixNanos,
     ) -> Result<Decision, EpochEndReason> {
         let mutations = rows.finish().map_err(|error| {
-            tracing::error!(%error, "batch exceeds a storage limit");
+            tracing::error!(%error, "cannot commit: the batch exceeds a storage limit; restarting the shard");
             EpochEndReason::Unknown
         })?;
         self.number += 1;

@@ -1,9 +1,11 @@
-//! Isolates entities whose rows are corrupt, or whose steps fail or exceed a storage limit.
+//! Isolates entities whose rows are corrupt, or whose steps fail or exceed a storage limit, so that the rest of the
+//! shard keeps working. The actor applies these rules in `actor/isolate.rs`.
 //!
 //! # Contract
 //! The reason is stored in the entity record and in an index that operators can list. A quarantined entity accepts only
-//! a release or a deletion. It puts no load on the shard: it is not woken and its task rows are deleted, until a
-//! release restores both. Its other rows are kept. Messages from other entities stay in their senders' outboxes.
+//! a deletion, or an operator's *release*, which ends the quarantine. It puts no load on the shard: it is not woken and
+//! its task rows are deleted, until a release restores both. Its other rows are kept. Messages from other entities stay
+//! in their senders' outboxes.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -130,6 +132,7 @@ impl CachedEntity {
             "workflow quarantined"
         );
         metrics::counter!("workflow_quarantines").increment(1);
+
         let slot = key.slot();
         let savepoint = batch.savepoint();
         let start = batch.bytes_len();
@@ -151,6 +154,7 @@ impl CachedEntity {
             tracing::error!(%error, "failed to persist the quarantine; it lasts only while the workflow is cached");
             batch.roll_back(savepoint);
         }
+
         self.faults.is_indexed = true;
         self.in_flight = true;
         self.drop_unwritten_state(&CallError::Quarantined(reason.to_string()));

@@ -1,23 +1,25 @@
-//! Each namespace's usage of the cluster's disks, and the decision whether a step may add to it.
+//! Tracks each namespace's stored bytes and open runs across the cluster. The actor asks here whether the quotas and
+//! the free disk space allow a step.
 //!
 //! # Contract
-//! The counters are rows of each slot. A shard's leader sums them when its epoch begins, adds each step's change, and
-//! reports the sums to all nodes. A change is reported at once if it is large compared with what is left of a quota, so
-//! a quota is exceeded by little more than the steps that other leaders decide at the same time.
+//! Each slot stores its own usage counters as rows. A shard's leader sums them when its epoch begins, adds each step's
+//! change, and reports the sums to all nodes. A change is reported immediately if it is large compared with what is
+//! left of a quota, so a quota is exceeded by little more than the steps that other leaders decide at the same time.
 //!
-//! Each slot is counted once. When the sums of one half of a split shard arrive, they are taken out of the last sums of
-//! the whole. What is left stands for the other half, until its sums arrive too.
+//! Each slot is counted once, even during a split. When one half of a split shard reports its sums, they are subtracted
+//! from the last sums of the whole shard. The remainder is used for the other half until that half reports too.
 //!
-//! New work stops first. Running work is slowed to a *trickle* at twice the quota, so it can always finish, and stops
-//! only on a fuller disk. There, a namespace with more than an even share stops before the others.
+//! New work is rejected once a quota is reached. At twice the quota, running work is slowed to a low rate, the
+//! *trickle*, so that it can still finish. Running work stops only when the disks are nearly full, beginning with the
+//! namespaces that store more than an even share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bristlecone_base::config::{DynamicConfig, QuotaSettings};
 use bristlecone_base::node_health::Room;
+use bristlecone_config::{DynamicConfig, QuotaSettings};
 use bristlecone_machine::Usage;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{UsageReport, usage_report};
@@ -32,7 +34,7 @@ use tokio::time::Instant;
 
 use crate::metadata::{MetaView, NamespaceEntry, slots};
 
-/// A change is reported at once if this many like it would use up the quota.
+/// A change is reported immediately if this many like it would use up the quota.
 const URGENT_ONE_IN: i64 = 64;
 /// The rate of a trickle in each shard, and how far it may run ahead.
 const TRICKLE_BYTES_PER_SECOND: f64 = 16_384.0;
@@ -217,9 +219,11 @@ impl Quotas {
 
     /// Returns the stored bytes of all namespaces in each of the given shards, by group id.
     pub fn stored_bytes(&self, is_wanted: impl Fn(u64) -> bool) -> BTreeMap<u64, i64> {
-        let (state, mut sums) = (self.state.lock(), BTreeMap::<u64, i64>::new());
+        let state = self.state.lock();
+        let mut sums = BTreeMap::<u64, i64>::new();
         for ((group_id, _), shard) in state.shards.iter().filter(|((group_id, _), _)| is_wanted(*group_id)) {
-            *sums.entry(*group_id).or_default() += shard.namespaces.values().map(|it| it.stored_bytes).sum::<i64>();
+            *sums.entry(*group_id).or_default() +=
+                shard.namespaces.values().map(|usage| usage.stored_bytes).sum::<i64>();
         }
         sums
     }
@@ -238,11 +242,15 @@ impl Quotas {
 
     /// Records another leader's report.
     pub fn record(&self, report: UsageReport) {
-        let usage = |it: &usage_report::Namespace| Usage {
-            stored_bytes: it.stored_bytes,
-            open_runs: it.open_runs,
+        let usage = |namespace: &usage_report::Namespace| Usage {
+            stored_bytes: namespace.stored_bytes,
+            open_runs: namespace.open_runs,
         };
-        let reported: UsageById = report.namespaces.iter().map(|it| (it.id.clone(), usage(it))).collect();
+        let reported: UsageById = report
+            .namespaces
+            .iter()
+            .map(|namespace| (namespace.id.clone(), usage(namespace)))
+            .collect();
         let unnamed = Extent {
             group_id: report.group_id,
             generation: slots::FIRST_GENERATION,
@@ -326,7 +334,7 @@ impl ShardQuotas {
     /// Decides whether a step may make `change` to its namespace's usage.
     ///
     /// # Errors
-    /// The quota that the step would exceed, or the lack of disk space.
+    /// The quota that the step would exceed, or a shortage of disk space.
     pub fn check(
         &mut self,
         namespace_id: &str,
@@ -470,7 +478,8 @@ impl State {
 
     /// Takes the slots of `extent`, which have `usage`, out of the entries of earlier generations.
     fn take_from_ancestors(&mut self, extent: &Extent, usage: &UsageById) {
-        let (Self { shards, totals, .. }, taken) = (self, slots::of_extent(extent));
+        let Self { shards, totals, .. } = self;
+        let taken = slots::of_extent(extent);
         shards.retain(|&(group_id, generation), shard| {
             if generation >= extent.generation || !shard.stands_for_part_of(group_id, extent) {
                 return true;
@@ -575,7 +584,7 @@ fn add(map: &mut UsageById, namespace_id: &str, change: Usage) -> Usage {
 
 #[cfg(test)]
 mod tests {
-    use bristlecone_base::config::Settings;
+    use bristlecone_config::Settings;
 
     use super::*;
 
@@ -623,8 +632,10 @@ mod tests {
             .for_each(|report| two.record(report));
         let mut check = |work, count| second.check("a", TEN_RUNS, work, runs(count));
         assert_eq!(check(Work::New, 1), Err(NoRoom::OpenRuns { used: 10, max: 10 }));
-        assert!((0..100).all(|_| check(Work::Running, 10).is_ok()));
-        assert!((0..100).any(|_| check(Work::Running, 11).is_err()));
+        for _ in 0..100 {
+            assert!(check(Work::Running, 10).is_ok());
+        }
+        assert!((0..100).try_for_each(|_| check(Work::Running, 11)).is_err());
 
         first.add("a", TEN_RUNS, runs(-10));
         let late = one.take_reports(false);
@@ -711,8 +722,8 @@ mod tests {
         };
         shard.finish_read([("a".to_owned(), runs(2))].into());
         for expected in [8, 1, 1] {
-            let started = (0..20).filter(|_| shard.check("a", quota, Work::Running, runs(1)).is_ok());
-            assert_eq!(started.count(), expected);
+            let outcomes = (0..20).map(|_| shard.check("a", quota, Work::Running, runs(1)));
+            assert_eq!(outcomes.filter(Result::is_ok).count(), expected);
             tokio::time::sleep(Duration::from_secs(4)).await;
         }
     }

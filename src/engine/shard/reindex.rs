@@ -1,4 +1,4 @@
-//! Queues visibility reindexes and writes them into a batch.
+//! Queues requests to rebuild parts of the visibility index. The actor runs them one at a time, between its batches.
 
 #[cfg(test)]
 mod tests;

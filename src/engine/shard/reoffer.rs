@@ -1,4 +1,5 @@
-//! Requests to a shard's actor to offer its tasks again, because a broker may have lost them, or to list their queues.
+//! Collects requests to a shard's actor that concern task queues and not a single entity: to offer tasks again because
+//! a broker may have lost them, to count permits, to spill fairness keys, or to list the queues.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};

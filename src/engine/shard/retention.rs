@@ -1,27 +1,29 @@
 //! Finds closed runs whose retention period has ended, so that the actor can purge them.
 //!
 //! # Contract
-//! A sweep visits the namespaces that have runs in each slot. It reads their visibility indexes backwards, earliest
-//! close time first, and stops at the first run that must be kept. It uses the namespace's current retention, not the
-//! one in effect when the run closed. The close time of a run that skipped time is ahead of real time, so such runs
-//! have a second index row, with the real time. The sweep reads those rows too.
+//! A *sweep* is one periodic pass over the shard. It visits the namespaces that have runs in each slot. It reads their
+//! visibility indexes backwards, earliest close time first, and stops at the first run that must be kept. It uses the
+//! namespace's current retention, not the one in effect when the run closed. The close time of a run that skipped time
+//! is ahead of real time, so such runs have a second index row, with the real time. The sweep reads those rows too.
 //!
 //! A shortened retention counts only after its grace period (`metadata/grace.rs`).
 //!
-//! If outcomes have different retentions, the sweep reads the index of each status instead of the one of all runs, so
-//! it never visits the runs that are kept for longer. Only the rows with real times have no status. There it has to
-//! pass over such runs, and then pauses for longer between sweeps.
+//! If outcomes have different retentions, the sweep reads the index of each status instead of the index of all runs, so
+//! it never visits the runs that are kept for longer. The index of real close times is not divided by status, so there
+//! the sweep has to skip over such runs, and then pauses for longer between sweeps.
 //!
-//! A sweep proceeds in pages, and reads the next only when the purges of the last have ended. It continues after the
-//! last run that it found, so runs that cannot be purged do not block the others. Pages are small and have pauses in
-//! between, which leaves most of the shard to requests. But for every run that the shard closes during a sweep, the
-//! sweep *owes* two purges, and it makes those without a pause. So it gains on any rate that the shard sustains.
+//! A sweep proceeds in pages, and reads the next page only when the purges of the previous page have ended. It
+//! continues after the last run that it found, so runs that cannot be purged do not block the others. Pages are small
+//! and have pauses in between, which leaves most of the shard to requests. But for every run that the shard closes
+//! during a sweep, the sweep *owes* two purges, and it makes those without a pause. The sweep therefore purges runs
+//! faster than the shard closes them.
 //!
-//! Namespaces take turns. One that keeps a sweep busy for too long is *parked*: the sweep ends without it, and the next
-//! begins at once and resumes it where it stopped. A sweep skips the tombstones of earlier ones (`retention/floors.rs`).
+//! Namespaces take turns. A namespace that keeps a sweep busy for too long is *parked*: the sweep ends without it, and
+//! the next sweep begins immediately and resumes the namespace where it stopped. A sweep skips the tombstones of
+//! earlier ones (`retention/floors.rs`).
 //!
-//! Runs that wait for archival are passed over, and do not fill a page. The sweep only saves work by this: the state
-//! machine decides whether a run may be purged.
+//! Runs that wait for archival are passed over, and do not fill a page. This is only an optimization: the state machine
+//! decides whether a run may be purged.
 
 mod floors;
 #[cfg(test)]
@@ -32,7 +34,7 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::config::DynamicConfig;
+use bristlecone_config::DynamicConfig;
 use bristlecone_machine::retention::OUTCOMES;
 use bristlecone_proto::entity::{EntityId, Input, PurgeRun, input};
 use bristlecone_proto::record::Visibility;
@@ -468,8 +470,10 @@ impl<'a> Page<'a> {
                 }
                 let is_skipped = self.skipped.parked.contains_key(&at.namespace_id)
                     || resumed.is_some_and(|resumed| slot < resumed.slot);
-                at.key = match policy_of(&at.namespace_id).filter(|_| !is_skipped) {
-                    Some(policy) if self.visits <= PAGE_VISITS_MAX => self.read_namespace(&at, policy)?,
+                at.key = match policy_of(&at.namespace_id) {
+                    Some(policy) if !is_skipped && self.visits <= PAGE_VISITS_MAX => {
+                        self.read_namespace(&at, policy)?
+                    }
                     _ => None,
                 };
                 if at.key.is_some() || self.visits > PAGE_VISITS_MAX {
@@ -479,7 +483,9 @@ impl<'a> Page<'a> {
                     });
                 }
                 next = self.next_namespace(slot, Some(&at.namespace_id))?;
-                next = next.filter(|_| !planted!(SweepSkipsNamespaces));
+                if planted!(SweepSkipsNamespaces) {
+                    next = None;
+                }
             }
         }
         Ok(self.swept)
@@ -531,7 +537,7 @@ impl<'a> Page<'a> {
                 if is_mixed && !self.is_expired(at, &run_id, policy)? {
                     self.visits += 1;
                 } else if policy.archives
-                    && loader::head(self.rows, at.slot, &run_id)?.is_some_and(|it| it.archive_due != 0)
+                    && loader::head(self.rows, at.slot, &run_id)?.is_some_and(|head| head.archive_due != 0)
                 {
                     due_runs += 1;
                 } else {

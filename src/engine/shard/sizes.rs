@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::config::WarnThresholds;
+use bristlecone_config::WarnThresholds;
 use bristlecone_machine::{Entity, Row, Run, Step};
 use bristlecone_proto::Message;
 use tokio::time::Instant;

@@ -1,12 +1,15 @@
-//! Ends an epoch with the entry that splits the shard.
+//! Splits a shard by committing the Raft entry that gives part of its slots to a new shard, the *child*. That entry
+//! ends the actor's epoch.
 //!
 //! # Contract
-//! - Every replica is told of the metadata's intent, so whichever leads carries it out. The request names a generation,
-//!   and is void once the shard has another.
-//! - The actor persists its soft starts first, as before a transfer. Callers that still wait are redirected, and their
-//!   retries find the half that has their slot. A leader that cannot run an actor splits without one.
-//! - The owners of concurrency limits are the only rows that belong to a shard and not to a slot. The entry copies them
-//!   to the child's first slot, or the child would accept the ballot of a deposed broker.
+//! - The metadata records the planned split and every replica is told of it, so whichever replica leads carries it out.
+//!   The request names the shard's *generation*, which rises with each split, so it cannot be applied twice.
+//! - The actor persists its soft starts first, as it does before a leadership transfer. Callers that still wait are
+//!   redirected, and their retries find the half that has their slot. A leader that cannot run an actor splits without
+//!   one.
+//! - The rows that record which broker owns a concurrency limit (`permits.rs`) are the only rows that belong to a shard
+//!   and not to a slot. The entry copies them to the child's first slot, or the child would accept the ballot of a
+//!   deposed broker.
 
 use std::ops::ControlFlow;
 

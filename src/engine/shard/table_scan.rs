@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! Every row that exists throughout a scan is visited exactly once. A row that is written or deleted during the scan
-//! may or may not be, so the caller must learn of such changes in another way. The rows of one owner (`keys::owner`)
-//! are visited in order, and within one page.
+//! may or may not be visited, so the caller must learn of such changes in another way. The rows of one owner
+//! (`keys::owner`) are visited in order, and within one page.
 //!
 //! Adjacent rows form *groups*, such as the tasks of one queue in one slot. A scan first visits the *head* of every
 //! group, which is its first few rows, and then takes turns among the remaining *tails*. So the time until a group is

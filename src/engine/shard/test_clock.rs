@@ -1,4 +1,5 @@
-//! The clock of an in-memory development server, which jumps ahead for the SDKs' time-skipping test environments.
+//! The clock of an in-memory development server, which jumps ahead for the SDKs' time-skipping test environments. A
+//! test can *lock* the clock to stop it from jumping, and an *unlocking sleep* lifts one lock while it lasts.
 //!
 //! # Contract
 //! The server has one shard, and this clock is that shard's time. Everything else keeps the wall clock: the skew check,
@@ -7,10 +8,10 @@
 //! The clock jumps to the next deadline of an entity, or to the end of a sleep if that is earlier, when:
 //! - nothing is due, and no workflow task, query or message between entities is in flight, and
 //! - there are at least as many unlocking sleeps as locks and activity attempts together. An activity that sleeps thus
-//!   releases its own hold on time, as it does on Temporal's test server.
+//!   does not keep the clock from jumping, as it does on Temporal's test server.
 //!
 //! A task that waits for a worker is in flight too, until it has been the only obstacle for [`UNPOLLED_AFTER`]. It then
-//! counts as *unpolled*, the log names its workflow, and the clock goes on without it.
+//! counts as *unpolled*, the log names its workflow, and the clock no longer waits for it.
 //!
 //! The work in flight is derived from each entity's state after every step. It is not counted up and down, so a run
 //! that ends with pending work cannot leave time locked.
@@ -254,12 +255,13 @@ impl State {
         {
             return;
         }
-        let is_overdue =
-            |it: &Tracked| it.unpolled.len() < it.waits.queued.len() && it.queued_at.elapsed() >= UNPOLLED_AFTER;
+        let is_overdue = |tracked: &Tracked| {
+            tracked.unpolled.len() < tracked.waits.queued.len() && tracked.queued_at.elapsed() >= UNPOLLED_AFTER
+        };
         let overdue: Vec<_> = self
             .entities
             .iter()
-            .filter(|(_, it)| is_overdue(it))
+            .filter(|(_, tracked)| is_overdue(tracked))
             .map(|(key, _)| key.clone())
             .collect();
         for key in overdue {
@@ -272,7 +274,7 @@ impl State {
                         workflow_id,
                         task_queue,
                         ?kind,
-                        "no worker takes this task; the test clock goes on without it"
+                        "no worker takes this task; the test clock will skip time without waiting for it"
                     );
                 }
             }

@@ -1,8 +1,9 @@
 //! The spans of a traced request in a shard: its wait in the mailbox, its steps, and the commit of its batch.
 //!
 //! # Contract
-//! The actor only notes times. They become spans when the request ends, so an abandoned long poll or a claim that
-//! starts no task leaves none. A batch serves many requests, and each traced one gets its own span for the commit.
+//! The actor only records timestamps. They become spans when the request ends, so an abandoned long poll or a claim
+//! that starts no task produces no spans. A batch serves many requests, and each traced one gets its own span for the
+//! commit.
 
 use std::sync::Arc;
 
@@ -84,15 +85,13 @@ impl RequestTrace {
 
     /// Creates the spans.
     pub fn finish(self, error: Option<&CallError>) {
-        let (
-            Inner {
-                parent,
-                group_id,
-                arrived,
-                timeline,
-            },
-            now,
-        ) = (&*self.0, Instant::now());
+        let Inner {
+            parent,
+            group_id,
+            arrived,
+            timeline,
+        } = &*self.0;
+        let now = Instant::now();
         let span = |parent: &Parent, name: &'static str, start, end| {
             let span = parent.child(name, SpanKind::Internal, start);
             span.set_end(end);

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bristlecone_base::config::DynamicConfig;
+use bristlecone_config::DynamicConfig;
 use bristlecone_machine::{UpdateEvent, UpdateStateChange};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, UpdateStatus, UpdateWithStartStatus, input};

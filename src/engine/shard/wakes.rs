@@ -1,4 +1,4 @@
-//! Limits when and how fast due deadlines are turned into wake messages.
+//! Limits when and how fast the actor fires timers and timeouts. It fires them by sending the entity a *wake* message.
 
 use std::time::Duration;
 
@@ -60,8 +60,10 @@ impl WakeThrottle {
         if self.is_in_grace_period() {
             return Some(self.grace_ends);
         }
-        let due = deadlines.next().filter(|_| self.in_flight < deadlines::WAKES_MAX)?;
-        Some(to_instant(due))
+        if self.in_flight >= deadlines::WAKES_MAX {
+            return None;
+        }
+        deadlines.next().map(to_instant)
     }
 
     /// Counts a wake that was queued other than through [`WakeThrottle::take_due`].

@@ -73,10 +73,10 @@ impl WideBatches {
     pub fn event(&self, slot: Slot, run_id: &str, event_id: i64) -> Option<Bytes> {
         let mut batches = self.batches.lock();
         let (position, event) = batches.iter().enumerate().rev().find_map(|(position, batch)| {
-            Some((
-                position,
-                (batch.slot == slot && batch.run_id == run_id).then(|| batch.event(event_id))??,
-            ))
+            if batch.slot != slot || batch.run_id != run_id {
+                return None;
+            }
+            Some((position, batch.event(event_id)?))
         })?;
         let batch = batches.remove(position)?;
         batches.push_back(Batch { is_used: true, ..batch });
@@ -84,7 +84,8 @@ impl WideBatches {
     }
 
     /// Returns a page that contains the first event of `wanted`. Awaits `read` and caches its batch, unless an earlier
-    /// caller has done so meanwhile. A fan-out starts a task for every waiting poll at once, and all of them miss.
+    /// caller has done so meanwhile. A fan-out starts a task for every waiting poll at the same time, and all of those
+    /// tasks miss the cache.
     ///
     /// # Errors
     /// Fails if `read` does.
@@ -104,6 +105,7 @@ impl WideBatches {
                 next_event_id: 0,
             });
         }
+
         let page = read.await?;
         if let Some(batch) = page.batches.first() {
             self.add(slot, &wanted.run_id, batch, budget, tasks);
@@ -122,7 +124,8 @@ impl WideBatches {
         if size > size_max || budget.is_under_pressure() {
             return;
         }
-        // The sweeper ends when it leaves the cache empty, and nothing else does that, so there is exactly one.
+
+        // Only the sweeper task leaves the cache empty, and it then exits. So an empty cache has no sweeper yet.
         if batches.is_empty() {
             tasks.spawn(self.clone().sweep());
         }
@@ -130,6 +133,7 @@ impl WideBatches {
         while batches.len() >= BATCHES_MAX || used(&batches) + size > size_max {
             batches.pop_front();
         }
+
         let run_id = run_id.to_owned();
         let bytes = bytes.clone();
         let charge = budget.entities.charge(Tenant::NONE, size);

@@ -1,9 +1,9 @@
 //! Verifies a slot's visibility rows against the runs they describe. Backs `bristlecone visibility`.
 //!
 //! # Contract
-//! An audit reads a part of one slot at a single point in time, and changes nothing. A run's visibility rows are derived
-//! from the run alone, so any difference is a fault. It visits the slot's rows in the order of their keys, so the next
-//! audit can continue at a key.
+//! An audit reads part of one slot at a single point in time, and changes nothing. It recomputes each run's visibility
+//! rows from the run, and reports any difference from the stored rows as a fault. Rows are visited in key order, so the
+//! next audit can continue at the key where this audit stopped.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -35,8 +35,8 @@ pub struct Scope {
     pub only: String,
     /// Index rows above this version may be missing.
     pub index_version: u32,
-    /// The audit ends after visiting this many rows. A namespace's counters in the slot are checked as a whole, and so is
-    /// its index if that has no fault.
+    /// The audit ends after visiting this many rows. A namespace's counters in the slot are checked as a whole, and so
+    /// is its index if that has no fault.
     pub rows_max: usize,
 }
 

@@ -11,7 +11,8 @@
 //!   time, and the status of an open run only if it is Paused.
 //! - Each search attribute value has an index row; a text value has one per word.
 //!
-//! A row that older data lacks needs a new [`INDEX_VERSION`], so that no search relies on it before it is built.
+//! A new kind of index row needs a new [`INDEX_VERSION`], so that searches do not rely on it until it has been built
+//! for the existing runs.
 //!
 //! A counter holds the number of runs in a slot with a given namespace division, status and workflow type.
 
@@ -24,7 +25,8 @@ use bristlecone_proto::temporal::api::common::v1::Payload;
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 use bristlecone_proto::time::nanos;
 use bristlecone_query::{
-    INDEX_VERSION, NAMESPACE_DIVISION, STUCK, Value, declared_type, decode_payload, index_value, system_values, words,
+    INDEX_VERSION, NAMESPACE_DIVISION, STUCK, Value, declared_type, decode_payload, index_value, index_version_of,
+    system_values, words,
 };
 use bristlecone_runtime::planted;
 use bristlecone_storage::state::BatchBuilder;
@@ -134,6 +136,7 @@ pub fn index_rows_up_to<'a>(
     let keyword = |value: &'a str| IndexValue::Keyword {
         value: Text::from(value),
     };
+
     let mut rows = BTreeSet::from([
         row(Attribute::All, IndexValue::Absent),
         row(Attribute::WorkflowType, keyword(&run.workflow_type)),
@@ -165,44 +168,46 @@ pub fn index_rows_up_to<'a>(
         rows.insert(row(Attribute::ParentWorkflowId, keyword(&run.parent_workflow_id)));
         rows.insert(row(Attribute::RootWorkflowId, keyword(&run.root_workflow_id)));
     }
+
     for (name, payload) in run
         .search_attributes
         .iter()
         .flat_map(|attributes| &attributes.indexed_fields)
     {
         let (values, has_several) = index_values(payload);
-        let values = values
-            .into_iter()
-            .chain((has_several && version >= 1).then_some(IndexValue::Absent));
+        let values = values.into_iter().chain(has_several.then_some(IndexValue::Absent));
         rows.extend(values.map(|value| row(Attribute::Named { name: Text::from(name) }, value)));
     }
-    if version >= 1 {
-        let names = [
-            ("TaskQueue", true),
-            ("ParentRunId", true),
-            ("TemporalPriorityKey", true),
-            ("TemporalFairnessKey", true),
-            ("ExecutionDuration", true),
-            ("HistoryLength", true),
-            ("HistorySizeBytes", true),
-            ("StateTransitionCount", true),
-            (
-                "ExecutionTime",
-                run.execution_time.is_some_and(|time| Some(time) != run.start_time),
-            ),
-            (
-                "RootRunId",
-                !run.root_run_id.is_empty() && run.root_run_id != run.run_id,
-            ),
-            ("ExecutionStatus", run.status() == Status::Paused),
-        ];
-        for (name, _) in names.into_iter().filter(|(_, is_indexed)| *is_indexed) {
-            rows.extend(
-                system_values(name, run)
-                    .into_iter()
-                    .map(|value| row(attribute(name), index_value(value))),
-            );
+
+    let names = [
+        ("TaskQueue", true),
+        ("ParentRunId", true),
+        ("TemporalPriorityKey", true),
+        ("TemporalFairnessKey", true),
+        ("ExecutionDuration", true),
+        ("HistoryLength", true),
+        ("HistorySizeBytes", true),
+        ("StateTransitionCount", true),
+        (
+            "ExecutionTime",
+            run.execution_time.is_some_and(|time| Some(time) != run.start_time),
+        ),
+        (
+            "RootRunId",
+            !run.root_run_id.is_empty() && run.root_run_id != run.run_id,
+        ),
+        ("ExecutionStatus", run.status() == Status::Paused),
+    ];
+    for (name, is_indexed) in names {
+        let is_too_new = index_version_of(name).is_some_and(|added_in| added_in > version);
+        if !is_indexed || is_too_new {
+            continue;
         }
+        rows.extend(
+            system_values(name, run)
+                .into_iter()
+                .map(|value| row(attribute(name), index_value(value))),
+        );
     }
     rows
 }

@@ -6,10 +6,11 @@
 //! representative. A record is read only if the index rows leave open whether its run matches, or if it may be on the
 //! page. A count that filters only on status, type and division is served from the counters.
 //!
-//! A slice searches whole slots in one view of the store, so a run that changes meanwhile is found exactly once. At most
-//! one page of records is held in memory.
+//! A *slice* is one uninterrupted part of the search. It reads whole slots from one view of the store, so a run that
+//! changes during the search is found exactly once. At most one page of records is held in memory.
 //!
-//! A list may limit the cost of each sorted range. The page then ends at a *horizon*, before which it has every match.
+//! A list may limit the cost of scanning each sorted range. If that limit is reached, the page ends early at a
+//! *horizon*: the sort key up to which the page contains every match.
 
 mod counts;
 mod key_filter;
@@ -29,7 +30,7 @@ use std::sync::Arc;
 use bristlecone_proto::Message;
 use bristlecone_proto::node::{ListPage, VisibilityQuery};
 use bristlecone_proto::record::Visibility;
-use bristlecone_query::{Access, Filter, GroupBy, Probe};
+use bristlecone_query::{Access, Filter, GroupBy, IndexProbe};
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Cursor, Direction, Error, KeyRange, Read};
 
@@ -54,7 +55,7 @@ const FIRST_BUDGET: u64 = 1_024;
 const BUDGETS: u32 = 4;
 /// Once there is a horizon, a range may cost this many times as much to reach it. Slots differ by chance.
 const HORIZON_TOLERANCE: u64 = 4;
-/// The most index rows that a count holds while it lacks other indexes to decide them.
+/// Maximum number of index rows that a count buffers before it reads other indexes or records to see if they match.
 const UNDECIDED_MAX: usize = 4_096;
 
 /// Why a slice of a search failed.
@@ -114,7 +115,7 @@ impl Plan {
         let plan = |is_in_order| move |accesses| Self { accesses, is_in_order };
         let mut indexed = filter.plans(list.index_version);
         if !list.count_only {
-            indexed.extend(filter.plans_by_duration(list.index_version));
+            indexed.extend(filter.plans_by_duration());
         }
         if let Some(in_order) = &in_order {
             // The same ranges cost less in order. Few runs have several values.
@@ -122,7 +123,7 @@ impl Plan {
                 matches!(
                     access,
                     Access::Index {
-                        probe: Probe::Several,
+                        probe: IndexProbe::Several,
                         ..
                     }
                 )
@@ -534,8 +535,8 @@ impl<'a, 's> Search<'a, 's> {
     /// Tests the record of a row's run against the filter, and counts or keeps it if it matches.
     fn test_record(&mut self, slot: Slot, row: &Key<'_>, value: &[u8]) -> Result<(), SearchError> {
         self.meter.spend(RECORD_COST)?;
-        let stored = match run_of(row).filter(|_| !matches!(row, Key::Visibility { .. })) {
-            Some(run) => {
+        let stored = match run_of(row) {
+            Some(run) if !matches!(row, Key::Visibility { .. }) => {
                 let key = Key::Visibility {
                     namespace: Id::new(&self.list.namespace_id),
                     run: run.clone(),
@@ -545,12 +546,13 @@ impl<'a, 's> Search<'a, 's> {
                 };
                 Some(stored)
             }
-            None => None,
+            _ => None,
         };
         let record = stored.as_deref().unwrap_or(value);
         let decoded =
             Visibility::decode(record).map_err(|error| crate::loader::report_undecodable("visibility", &error));
         let Ok(mut run) = decoded else { return Ok(()) };
+
         self.waiting.annotate(
             &mut run,
             self.store,
@@ -564,6 +566,7 @@ impl<'a, 's> Search<'a, 's> {
             self.found.counts.add_record(self.filter, &run);
             return Ok(());
         }
+
         let (close, start) = order_of(&run);
         let mut key = self.filter.sort_values(&run);
         let close_end = key.len() + size_of::<i64>();

@@ -1,8 +1,9 @@
 //! `UnpauseActivityExecution`, `ResetActivityExecution` and `UpdateActivityExecutionOptions` for a workflow's activity.
 //!
 //! # Contract
-//! Each is translated to its command in `operator.rs`, whose request has no id. A retry of the latest request of each
-//! kind that changed the activity succeeds without effect.
+//! Each request is translated to the equivalent command in `operator.rs`. Those commands have no request id, so this
+//! module deduplicates retries: the activity remembers the latest request of each kind that changed it, and a retry of
+//! that request succeeds without effect.
 
 use alloc::string::String;
 

@@ -1,8 +1,9 @@
-//! Finds the running activities whose workers should be told at once that they are canceled.
+//! Finds the running activities that a step has canceled, so that the shard can notify their workers immediately with a
+//! *worker command*.
 //!
 //! # Contract
-//! A worker command only saves the wait for the next heartbeat, which reports the cancellation too. It is therefore not
-//! stored, and may be lost.
+//! A worker command is only an optimization, because the response to the next heartbeat reports the cancellation too.
+//! Commands are therefore not stored, and may be lost.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -36,7 +37,7 @@ pub fn canceled(before: &Entity, after: &Entity) -> BTreeMap<String, Vec<Activit
         };
         for activity in activities
             .into_iter()
-            .filter(|it| is_started(it) && !it.control_queue.is_empty())
+            .filter(|activity| is_started(activity) && !activity.control_queue.is_empty())
         {
             tokens
                 .entry(activity.control_queue.clone())

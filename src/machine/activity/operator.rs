@@ -194,7 +194,11 @@ pub(crate) fn reset_activity(mut draft: Draft<'_>, request: &ResetActivityReques
 pub(crate) fn update_activity_options(mut draft: Draft<'_>, request: &UpdateActivityOptionsRequest) -> Step {
     use update_activity_options_request::Activity as A;
     let paths = options::paths(request.update_mask.as_ref());
-    let given = request.activity_options.as_ref().filter(|_| !request.restore_original);
+    let given = if request.restore_original {
+        None
+    } else {
+        request.activity_options.as_ref()
+    };
     if let Err(text) = validate::priority(
         request
             .activity_options

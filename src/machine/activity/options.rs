@@ -19,7 +19,7 @@ pub(crate) fn paths(mask: Option<&FieldMask>) -> BTreeSet<String> {
         .unwrap_or_default()
 }
 
-/// Copies the fields in `paths` from `given` to `into`. Fails if a path needs a message that `given` lacks.
+/// Copies the fields in `paths` from `given` to `into`. Fails if a path needs a message that is not set in `given`.
 pub(super) fn merge(
     mut into: ActivityOptions,
     given: &ActivityOptions,

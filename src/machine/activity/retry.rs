@@ -62,7 +62,11 @@ fn retry_standalone(
         .as_ref()
         .map_or(&[][..], |policy| &policy.non_retryable_error_types);
     let has_zero_delay = retry::next_retry_delay(failure).is_some_and(|delay| delay <= 0);
-    let decisive = failure.filter(|_| !has_zero_delay || !retry::is_retryable(failure, types));
+    let decisive = if has_zero_delay && retry::is_retryable(failure, types) {
+        None
+    } else {
+        failure
+    };
     match decide(activity, false, decisive, draft.now()) {
         Decision::Close(state) => return Err(state),
         Decision::Retry(interval) => next_attempt(draft, run_id, id, failure, interval),

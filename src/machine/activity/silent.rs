@@ -1,9 +1,9 @@
-//! Marks *silent attempts*: long attempts whose worker is not known to send worker heartbeats.
+//! Marks *silent attempts*: long-running activity attempts whose worker is not known to send worker heartbeats. The
+//! mark prevents a false report that the task queue has no worker.
 //!
 //! # Contract
-//! A worker without a free slot does not poll, so a running attempt may be the only sign of it. Such an attempt gets a
-//! permit with a `busy_version`, which keeps its queue from being reported as having no worker. The shard bounds the
-//! number of these permits.
+//! A fully busy worker does not poll, so a running attempt may be the only evidence that the worker exists. The mark is
+//! a permit (`entity/permits.rs`) with `busy_version` set. The shard limits the number of these permits.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -36,15 +36,17 @@ pub(crate) fn after_start(draft: &mut Draft<'_>, run_id: &str, id: i64) {
 /// Marks the long attempts of a run that began on Temporal, whose workers this cluster has never seen.
 pub(crate) fn after_import(draft: &mut Draft<'_>, run_id: &str) {
     let run = draft.run(run_id);
-    let copied = run
+    if !run.is_running() {
+        return;
+    }
+
+    let imported: Vec<i64> = run
         .activities
         .iter()
-        .filter(|(_, it)| it.imported_start.is_some() && it.permit.is_none());
-    for id in copied
-        .filter(|_| run.is_running())
+        .filter(|(_, activity)| activity.imported_start.is_some() && activity.permit.is_none())
         .map(|(id, _)| *id)
-        .collect::<Vec<_>>()
-    {
+        .collect();
+    for id in imported {
         after_start(draft, run_id, id);
     }
 }
@@ -60,7 +62,9 @@ pub(super) fn around_change(draft: &mut Draft<'_>, run_id: &str, id: i64, change
     // The change may also move later attempts to another queue.
     let queue = short.map(|activity| activity.task_queue.clone());
     change(draft);
-    if let Some(queue) = queue.filter(|_| draft.run(run_id).activities.get(&id).is_some_and(is_long)) {
+    if let Some(queue) = queue
+        && draft.run(run_id).activities.get(&id).is_some_and(is_long)
+    {
         mark(draft, run_id, id, &queue);
     }
 }

@@ -147,8 +147,12 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionReques
     if let Some(record) = draft.record().filter(|record| !record.current_run_id.is_empty()) {
         let current = record.current_run_id.clone();
         if record.request_ids.contains_key(&request_id) {
-            let reply = eager_task(&draft, &current, &request_id).filter(|_| request.request_eager_execution);
-            return draft.unchanged(reply.unwrap_or_else(|| started(current, false)));
+            if request.request_eager_execution
+                && let Some(reply) = eager_task(&draft, &current, &request_id)
+            {
+                return draft.unchanged(reply);
+            }
+            return draft.unchanged(started(current, false));
         }
         match decide(record, request) {
             Ok(false) => {
@@ -301,7 +305,7 @@ fn schedule(
     let limits = draft.ctx().limits;
     let run = draft.run_mut(run_id);
     let head = record::Standalone {
-        start_delay: request.start_delay.filter(|_| delay > 0),
+        start_delay: if delay > 0 { request.start_delay } else { None },
         ..record::Standalone::default()
     };
     run.head.standalone = Some(head.into());
@@ -322,7 +326,9 @@ fn schedule(
     };
     let event = fold::start::first_event(run);
     fold::activity::scheduled(run, &event, &attributes, SCHEDULED_EVENT_ID, limits);
-    if let Some(activity) = run.activities.get_mut(&SCHEDULED_EVENT_ID).filter(|_| delay > 0) {
+    if delay > 0
+        && let Some(activity) = run.activities.get_mut(&SCHEDULED_EVENT_ID)
+    {
         activity.offered = false;
         activity.first_scheduled_time = Some(timestamp(now.saturating_add(delay)));
         activity.scheduled_time = activity.first_scheduled_time;

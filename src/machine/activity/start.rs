@@ -274,17 +274,17 @@ pub(super) fn started(
         heartbeat_timeout: activity.heartbeat_timeout,
         retry_policy: activity.retry_policy.clone(),
         priority: tasks::merge(run.head.priority.as_ref(), activity.priority.as_ref()),
-        workflow_type: run
-            .started
-            .workflow_type
-            .clone()
-            .filter(|_| run.head.standalone.is_none()),
+        workflow_type: if run.head.standalone.is_none() {
+            run.started.workflow_type.clone()
+        } else {
+            None
+        },
         workflow_namespace: id.namespace.clone(),
         scheduled,
-        serialization_context: run
-            .head
-            .standalone
-            .as_ref()
-            .and(run.started.propagated_nexus_serialization_context.clone()),
+        serialization_context: if run.head.standalone.is_some() {
+            run.started.propagated_nexus_serialization_context.clone()
+        } else {
+            None
+        },
     })
 }

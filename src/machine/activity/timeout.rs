@@ -3,13 +3,13 @@
 use alloc::boxed::Box;
 use alloc::format;
 
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType};
 use bristlecone_proto::temporal::api::failure::v1::Failure;
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;
 use bristlecone_proto::temporal::api::history::v1::ActivityTaskTimedOutEventAttributes;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::time::{UnixNanos, duration_nanos, nanos, timestamp};
+use bristlecone_proto::{camel, record};
 use prost_types::{Duration, Timestamp};
 
 use super::{add_started_event, is_started, retry};
@@ -75,7 +75,7 @@ fn offer(draft: &mut Draft<'_>, run_id: &str, scheduled_event_id: i64) {
 }
 
 fn time_out(draft: &mut Draft<'_>, run_id: &str, activity: &record::Activity, timeout_type: TimeoutType) {
-    let name = crate::workflow::command::camel(timeout_type.as_str_name().trim_start_matches("TIMEOUT_TYPE_"));
+    let name = camel(timeout_type.as_str_name().trim_start_matches("TIMEOUT_TYPE_"));
     let mut timeout = failure::timeout(format!("activity {name} timeout"), timeout_type);
     let is_standalone = draft.id().kind().is_standalone_activity();
     if is_standalone {
@@ -164,9 +164,12 @@ fn next(activity: &record::Activity) -> Option<(UnixNanos, Timer)> {
             .filter_map(|(_, from, timeout, timeout_type)| {
                 Some((after(from?, timeout.as_ref())?, Timer::TimeOut(timeout_type)))
             });
-    let offer = scheduled
-        .filter(|_| !started && !activity.offered && !activity.paused)
-        .map(|at| (at, Timer::Offer));
+    let is_backing_off = !started && !activity.offered && !activity.paused;
+    let offer = if is_backing_off {
+        scheduled.map(|at| (at, Timer::Offer))
+    } else {
+        None
+    };
     timeouts.chain(offer).min_by_key(|(at, _)| *at)
 }
 

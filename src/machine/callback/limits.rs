@@ -1,4 +1,4 @@
-//! The settings of completion callbacks that the state machine applies, beyond those for validating a single one.
+//! The limits and retry settings of completion callbacks. The limits on a single callback are in [`crate::Limits`].
 
 use crate::entity::calls::Backoff;
 
@@ -26,7 +26,8 @@ pub struct CallbackLimits {
 
 impl CallbackLimits {
     pub(super) fn backoff(&self) -> Backoff {
-        let [initial, max] = [self.retry_initial_ms, self.retry_ms_max].map(|ms| ms.saturating_mul(1_000_000));
+        let initial = self.retry_initial_ms.saturating_mul(1_000_000);
+        let max = self.retry_ms_max.saturating_mul(1_000_000);
         Backoff { initial, max }
     }
 }

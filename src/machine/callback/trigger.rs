@@ -1,4 +1,5 @@
-//! Makes callbacks due, and builds the results that they deliver.
+//! Triggers completion callbacks at the end of a step: marks them as due for delivery when their run closes or their
+//! update ends, and builds the results to deliver.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};

@@ -4,8 +4,8 @@
 //! In a namespace that archives, a workflow run becomes *due* in the step that closes it. A due run has a
 //! [`crate::Row::ArchiveDue`] row until the archiver reports it with [`Archived`], or until it is deleted.
 //!
-//! An archive can lose what it once had. So a run becomes due again when its retention ends, and it is the archiver's
-//! report that purges it.
+//! Objects can be lost from an archive after their upload. So a run becomes due again when its retention ends, and is
+//! purged only after the archiver confirms that the archive has it.
 //!
 //! As in Temporal, standalone activities are not archived. Schedules have no history to archive.
 

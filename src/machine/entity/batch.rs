@@ -61,7 +61,9 @@ pub(crate) fn once<'a>(mut draft: Draft<'a>, origin: &'a Origin, kind: &Kind) ->
         kind,
         Kind::CancelStandalone(_) | Kind::TerminateStandalone(_) | Kind::CancelNexus(_) | Kind::TerminateNexus(_)
     );
-    if ends && matches!(&step.reply.kind, Some(ReplyKind::Rejected(it)) if it.code == reply::code::FAILED_PRECONDITION)
+    if ends
+        && let Some(ReplyKind::Rejected(rejection)) = &step.reply.kind
+        && rejection.code == reply::code::FAILED_PRECONDITION
     {
         step.reply = reply::done();
     }

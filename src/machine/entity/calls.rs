@@ -5,9 +5,10 @@
 //! [`CallState`]. A call is *pending* while its `due` time is set. A pending call has one [`Row::Call`], whose key is
 //! derived from the state with [`CallKey::of`].
 //!
-//! The key contains the time of the next attempt, so a backoff needs neither a deadline nor a write when it ends.
-//! Starting an attempt writes nothing either. The shard's leader reports each outcome in an input that names the
-//! attempt, and an outcome that [`awaits`] rejects must be ignored. An attempt may therefore be sent more than once.
+//! The key contains the time of the next attempt, so the leader finds due calls by their keys. The end of a backoff
+//! therefore needs no deadline and no write. Starting an attempt writes nothing either. The shard's leader reports each
+//! outcome in an input that names the attempt, and an outcome that [`awaits`] rejects must be ignored. An attempt may
+//! therefore be sent more than once.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -162,8 +163,11 @@ pub fn mark_blocked(reply: &mut Reply, is_blocked: impl Fn(&str) -> bool) {
     );
     match &mut reply.kind {
         Some(ReplyKind::Describe(workflow)) => {
-            for it in &mut workflow.callbacks {
-                mark_callback((&mut it.state, &mut it.blocked_reason), it.callback.as_ref());
+            for callback in &mut workflow.callbacks {
+                mark_callback(
+                    (&mut callback.state, &mut callback.blocked_reason),
+                    callback.callback.as_ref(),
+                );
             }
             for operation in &mut workflow.pending_nexus_operations {
                 mark(
@@ -171,27 +175,37 @@ pub fn mark_blocked(reply: &mut Reply, is_blocked: impl Fn(&str) -> bool) {
                     start,
                     &operation.endpoint,
                 );
-                if let Some(it) = &mut operation.cancellation_info {
-                    mark((&mut it.state, &mut it.blocked_reason), cancel, &operation.endpoint);
+                if let Some(cancellation) = &mut operation.cancellation_info {
+                    mark(
+                        (&mut cancellation.state, &mut cancellation.blocked_reason),
+                        cancel,
+                        &operation.endpoint,
+                    );
                 }
             }
         }
         Some(ReplyKind::DescribeStandalone(activity)) => {
-            for it in activity
+            for callback in activity
                 .callbacks
                 .iter_mut()
                 .filter_map(|callback| callback.info.as_mut())
             {
-                mark_callback((&mut it.state, &mut it.blocked_reason), it.callback.as_ref());
+                mark_callback(
+                    (&mut callback.state, &mut callback.blocked_reason),
+                    callback.callback.as_ref(),
+                );
             }
         }
         Some(ReplyKind::DescribeNexus(described)) => {
-            for it in described
+            for callback in described
                 .completion_callbacks
                 .iter_mut()
                 .filter_map(|callback| callback.info.as_mut())
             {
-                mark_callback((&mut it.state, &mut it.blocked_reason), it.callback.as_ref());
+                mark_callback(
+                    (&mut callback.state, &mut callback.blocked_reason),
+                    callback.callback.as_ref(),
+                );
             }
             if let Some(operation) = &mut described.info {
                 mark(
@@ -199,8 +213,12 @@ pub fn mark_blocked(reply: &mut Reply, is_blocked: impl Fn(&str) -> bool) {
                     start,
                     &operation.endpoint,
                 );
-                if let Some(it) = &mut operation.cancellation_info {
-                    mark((&mut it.state, &mut it.blocked_reason), cancel, &operation.endpoint);
+                if let Some(cancellation) = &mut operation.cancellation_info {
+                    mark(
+                        (&mut cancellation.state, &mut cancellation.blocked_reason),
+                        cancel,
+                        &operation.endpoint,
+                    );
                 }
             }
         }

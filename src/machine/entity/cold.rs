@@ -5,8 +5,8 @@
 //! [`Limits::resident_ids_max`](crate::Limits::resident_ids_max) of each kind in its state. Later ones go to *cold*
 //! rows, which are not loaded with the run and do not count towards its state size.
 //!
-//! Before a step, the shard reads the rows that [`missing`] returns, from a store that has all earlier steps of the
-//! entity, and passes them to [`insert`]. A cold row never changes.
+//! Before a step, the shard reads the rows that [`missing`] returns, and passes them to [`insert`]. All earlier steps
+//! of the entity must have been applied to the store by then. A cold row never changes.
 
 use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};

@@ -1,11 +1,13 @@
-//! An entity's deadline: the earliest of its timers and timeouts.
+//! Computes an entity's deadline: the earliest of its timers and timeouts. The shard sends the entity a `Wake` input at
+//! that time.
 //!
 //! # Contract
 //! [`deadline`] is never later than the next due item. A `Wake` input at or after the deadline handles the due items,
 //! up to its budget (`wake.rs`). [`deadline`] and [`durable`] return real time. The functions that take a run use that
-//! run's virtual time.
+//! run's virtual time, which is ahead of real time if the run has skipped time.
 //!
-//! In the grace period after a hold, timeouts count as due at its end. Timers, backoffs and the move of a workflow task
+//! Workers cannot make progress during a *hold*, for example while the cluster is paused. So a grace period follows
+//! each hold, and timeouts are postponed to the end of that period. Timers, backoffs and the move of a workflow task
 //! from a sticky queue to the normal one are not postponed, because workers need them to make progress.
 
 use alloc::vec::Vec;
@@ -71,6 +73,7 @@ pub(crate) fn durable(entity: &Entity) -> Option<UnixNanos> {
             .as_ref()
             .map(|wake| nanos(wake).saturating_sub(offset));
     }
+
     let of_run = entity.current().filter(|run| run.is_running()).and_then(|run| {
         if let Some(postponed) = entity.record.as_ref().and_then(|record| record.postponed_timeouts) {
             return earliest_while_postponed(run, postponed).map(|at| run.real_time(at).0);
@@ -81,10 +84,12 @@ pub(crate) fn durable(entity: &Entity) -> Option<UnixNanos> {
             .min()
             .map(|at| run.real_time(at).0)
     });
+
     let staging = entity.record.as_ref().and_then(|record| record.staging.as_deref());
     of_run.into_iter().chain(staging.map(staging::expiry)).min()
 }
 
+/// Returns the run's next deadline during the grace period after a hold, in the run's virtual time.
 fn earliest_while_postponed(run: &Run, postponed: PostponedTimeouts) -> Option<UnixNanos> {
     let until = run.virtual_time(RealTime(postponed.until));
     let first = run.due.iter().next().map(|(due, ())| due.at.max(until));
@@ -99,10 +104,11 @@ fn earliest_while_postponed(run: &Run, postponed: PostponedTimeouts) -> Option<U
         .min()
 }
 
-/// Skips the timeouts that earlier wakes have postponed, so that a step's cost does not grow with their number.
+/// Iterates over [`Run::due`] in time order. Skips the timeouts that earlier wakes have postponed, so that a step's
+/// cost does not grow with their number.
 fn unhandled_rows(run: &Run, postponed: Option<PostponedTimeouts>) -> impl Iterator<Item = &Due> {
-    let at = postponed.map_or(UnixNanos::MIN, |it| {
-        run.virtual_time(RealTime(it.handled_through)).saturating_add(1)
+    let at = postponed.map_or(UnixNanos::MIN, |postponed| {
+        run.virtual_time(RealTime(postponed.handled_through)).saturating_add(1)
     });
     run.due
         .iter_from(Due {
@@ -145,6 +151,7 @@ pub(crate) fn due(
         };
         (due.at, item)
     });
+
     let mut due: Vec<_> = rows
         .take_while(|(at, _)| *at <= now)
         .filter(may_fire)
@@ -157,13 +164,15 @@ pub(crate) fn due(
             .filter(|(at, _)| *at <= now)
             .filter(may_fire),
     );
+
     due.sort_unstable();
     due.truncate(limit);
     due
 }
 
 /// Returns when the run times out: its start time plus backoff plus run timeout, capped at the execution's expiration.
-/// The wait for a workflow limit does not count. Returns `None` during it, or if the run has no run timeout.
+/// Time spent waiting for a workflow limit does not count. Returns `None` while the run is waiting, or if the run has
+/// no run timeout.
 pub fn run_expiration(run: &Run) -> Option<UnixNanos> {
     let timeout = duration_nanos(run.started.workflow_run_timeout.as_ref());
     if timeout == 0 || run.waits_for_limit() {
@@ -187,13 +196,16 @@ pub fn execution_expiration(run: &Run) -> Option<UnixNanos> {
         .filter(|at| *at > 0)
 }
 
+/// Returns the deadlines of the run itself, as opposed to those of its timers, activities and Nexus operations.
 fn scalars(run: &Run) -> [Option<(UnixNanos, DueItem)>; 5] {
     let execution = execution_expiration(run).map(|at| (at, DueItem::ExecutionTimeout));
     let whole = run_expiration(run).map(|at| (at, DueItem::RunTimeout));
     // The first workflow task is held while the run is paused, or until the parent has recorded this child's start.
     let held = run.head.awaits_parent || run.is_paused();
-    let first = run.head.first_task_backoff_until.as_ref().filter(|_| !held);
-    let first = first.map(|at| (nanos(at), DueItem::FirstTask));
+    let first = match &run.head.first_task_backoff_until {
+        Some(at) if !held => Some((nanos(at), DueItem::FirstTask)),
+        _ => None,
+    };
     let fast_forward = time_skipping::pending_fast_forward(run).map(|at| (at, DueItem::FastForward));
     [execution, whole, first, fast_forward, task(run)]
 }
@@ -206,6 +218,7 @@ fn task(run: &Run) -> Option<(UnixNanos, DueItem)> {
         let scheduled = task.scheduled_time.as_ref().map(nanos)?;
         return Some((scheduled.saturating_add(timeout), DueItem::TaskScheduleToStart));
     }
+
     let timeout = duration_nanos(task.start_to_close_timeout.as_ref());
     let started = task.started_time.as_ref().map(nanos)?.max(task.extended_time);
     Some((started.saturating_add(timeout), DueItem::TaskStartToClose))

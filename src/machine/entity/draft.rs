@@ -1,9 +1,12 @@
 //! A step in progress: a working copy of the entity, plus the events and other effects produced so far.
 //!
+//! [`crate::step`] creates a draft and passes it to the input's handler, which makes all of its changes through the
+//! draft.
+//!
 //! # Contract
 //! Dropping a draft rolls the step back. To change a run, call [`Draft::begin_transition`] first. Then add events with
-//! [`Draft::add`], which immediately folds them into the run's state, and make changes that no event records through
-//! [`Draft::run_mut`]. Finally, [`Draft::finish`] computes the changed rows.
+//! [`Draft::add`], which immediately *folds* them (applies them to the run's state), and make changes that no event
+//! records through [`Draft::run_mut`]. Finally, [`Draft::finish`] computes the changed rows.
 //!
 //! | methods | purpose |
 //! |---|---|
@@ -19,6 +22,7 @@
 mod buffer;
 mod callbacks;
 mod diff;
+mod finish;
 mod imported;
 mod search_types;
 mod size;
@@ -36,8 +40,7 @@ use alloc::vec::Vec;
 use core::cell::Cell;
 
 use bristlecone_proto::EntityKind;
-use bristlecone_proto::entity::reply::Kind;
-use bristlecone_proto::entity::{EntityId, Input, Rejection, Reply, Send, WaitingActivities, input};
+use bristlecone_proto::entity::{EntityId, Input, Rejection, Send, WaitingActivities, input};
 use bristlecone_proto::record;
 use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::{Link, Principal, WorkflowExecution};
@@ -49,14 +52,12 @@ use bristlecone_proto::time::UnixNanos;
 
 use crate::activity::standalone;
 use crate::context::StepContext;
-use crate::entity::{Entity, ReceiptKey, Run, Schedule};
-use crate::entity::{cold, ids, tasks};
+use crate::entity::{Entity, ReceiptKey, Run, Schedule, ids};
 use crate::schedule::Missed;
 use crate::workflow::new_run::NewRun;
 use crate::workflow::update::UpdateStateChange;
-use crate::workflow::workflow_task::pages;
-use crate::workflow::{event, external_payloads, fold, routing, terminate};
-use crate::{Step, budget, nexus, start_queue};
+use crate::workflow::{event, external_payloads, fold};
+use crate::{budget, nexus, start_queue};
 
 /// The working state of one step.
 pub(crate) struct Draft<'a> {
@@ -68,7 +69,7 @@ pub(crate) struct Draft<'a> {
     /// The runs that this step changes, with their new events.
     writing: BTreeMap<String, PendingHistory>,
     purged: Vec<String>,
-    /// The new results of callbacks.
+    /// Rows with the results that newly triggered callbacks will deliver.
     callback_results: Vec<crate::Row>,
     drops_run_counts: bool,
     ids_made: u64,
@@ -82,7 +83,7 @@ pub(crate) struct Draft<'a> {
     principal: Option<&'a Principal>,
     /// The only activities that an operator's command may change, if a batch job restricts them.
     pub(crate) only_activities: Option<&'a WaitingActivities>,
-    /// The markers of the command that is being applied, which go to the first event that it adds.
+    /// The event group markers of the command that is being applied. They are attached to the command's first event.
     pub(crate) group_markers: Vec<EventGroupMarker>,
     /// State changes of updates.
     pub(crate) update_changes: Vec<UpdateStateChange>,
@@ -99,7 +100,7 @@ struct PendingHistory {
     started_ids: BTreeMap<i64, i64>,
     /// Deferred effects of buffered events. They are applied with the next numbered event, or when the step ends.
     deferred: fold::Deferred,
-    /// The run's new cold rows.
+    /// The run's new cold rows, which are read only on demand; see `entity/cold.rs`.
     cold: Vec<crate::Row>,
 }
 
@@ -392,6 +393,7 @@ impl<'a> Draft<'a> {
         run.head.next_event_id += 1;
         event.event_id = id;
         event.task_id = run.task_id(id);
+
         let batch_id = writing.batch.first().map_or(id, |first| first.event_id);
         fold::apply(run, &event, batch_id, limits, &mut writing.deferred);
         writing.deferred.finish(run);
@@ -483,7 +485,7 @@ impl<'a> Draft<'a> {
             .map(|(sequence, ..)| *sequence)
     }
 
-    /// Returns an outbox message for a change.
+    /// Returns an outbox message for modification.
     pub fn send_mut(&mut self, sequence: u64) -> Option<&mut Send> {
         self.entity.sends.get_mut(&sequence)
     }
@@ -547,6 +549,7 @@ impl<'a> Draft<'a> {
             links,
             ..event
         };
+
         let run = fold::start::run(&run_id, &event, self.ctx.limits);
         let mut run = run.expect("the event has started attributes");
         debug_assert_eq!(
@@ -569,6 +572,7 @@ impl<'a> Draft<'a> {
                 },
             );
         }
+
         let record = self.record_mut();
         record.current_run_id.clone_from(&run_id);
         record.first_run_id = first_run_id;
@@ -614,6 +618,7 @@ impl<'a> Draft<'a> {
         if self.staging().is_some_and(|staging| staging.source_run_id == run_id) {
             self.discard_staging();
         }
+
         if let Some(record) = &mut self.entity.record
             && record.current_run_id == run_id
         {
@@ -649,7 +654,7 @@ impl<'a> Draft<'a> {
         self.continues = true;
     }
 
-    /// Adds to [`Step::work`].
+    /// Adds to [`crate::Step::work`].
     pub fn spend(&self, work: usize) {
         self.work.set(self.work.get().saturating_add(work));
     }
@@ -662,167 +667,5 @@ impl<'a> Draft<'a> {
             next_send: u64::try_from(now).unwrap_or(0),
             ..record::Entity::default()
         })
-    }
-
-    // ------------------------------------------------------------ ending the step
-
-    /// Discards all changes and starts the step again. The work already spent still counts.
-    pub fn restart(self) -> Self {
-        Self {
-            work: self.work,
-            principal: self.principal,
-            ..Self::new(self.before, self.ctx)
-        }
-    }
-
-    /// Ends the step and computes its rows. If a run now exceeds a history or state size limit, the changes are
-    /// discarded and the run is terminated instead.
-    pub fn finish(mut self, reply: Reply) -> Step {
-        let history_over_limit = self.history_over_limit();
-        self.settle();
-        let Some((run_id, reason)) = history_over_limit.or_else(|| self.state_over_limit()) else {
-            return self.seal(reply);
-        };
-        let mut draft = self.restart();
-        terminate::by_server(&mut draft, &run_id, reason);
-        draft.settle();
-        draft.seal(reply_after_termination(reply, reason))
-    }
-
-    fn settle(&mut self) {
-        crate::stuck::messages::forget_removed(self);
-        if let Some(schedule) = &mut self.entity.schedule {
-            crate::stuck::update_schedule(schedule);
-        }
-        self.close_transitions();
-        let touched: Vec<String> = self.writing.keys().cloned().collect();
-        for run_id in touched {
-            self.end_updates(&run_id);
-            crate::callback::trigger(self, &run_id);
-            let before = self.before.runs.get(&run_id).map(|run| &**run);
-            let callbacks = crate::stuck::of_callbacks(&self.entity.due_callbacks, &run_id);
-            let (run, writing) = self.run_and_history(&run_id);
-            writing.deferred.finish(run);
-            crate::stuck::update(run, before, callbacks);
-            fold::activity::update_pause_info_if_changed(run);
-            start_queue::update_attribute(run);
-            pages::drop_stale(run);
-            routing::store_key_version(run);
-            self.move_out_ids(&run_id);
-        }
-        self.record_search_types();
-        self.update_state_sizes();
-    }
-
-    /// Keeps a run's signal request ids and completed updates from filling its state; see `entity/cold.rs`.
-    fn move_out_ids(&mut self, run_id: &str) {
-        let resident_max = self.ctx.limits.resident_ids_max;
-        let (run, writing) = self.run_and_history(run_id);
-        writing.cold = cold::move_out(run, resident_max);
-    }
-
-    fn seal(mut self, reply: Reply) -> Step {
-        let rows = self.rows();
-        let offers = tasks::speculative_change(self.before, &self.entity);
-        let work = self.work.get().saturating_add(rows.len() * budget::ROW_WORK);
-        Step {
-            next: Some(self.entity),
-            rows,
-            reply,
-            offers,
-            update_changes: self.update_changes,
-            missed: self.missed,
-            work,
-        }
-    }
-
-    /// Finds an open run that gets new events in this step although its history is over a limit. Returns the run's id
-    /// and the reason for terminating it.
-    ///
-    /// As in Temporal 1.31, adding a buffered event triggers the check, but the event does not count towards the limit
-    /// until it is flushed. Persisting a workflow task start does not trigger the check, because even a read request
-    /// can cause a start to be persisted.
-    fn history_over_limit(&self) -> Option<(String, &'static str)> {
-        let limits = self.ctx.limits;
-        let triggers_check = |event: &HistoryEvent| event.event_type() != EventType::WorkflowTaskStarted;
-        let touched = self
-            .writing
-            .keys()
-            .filter_map(|run_id| Some((self.before.runs.get(run_id)?, self.get(run_id)?)));
-        for (before, run) in touched.filter(|(_, run)| run.is_running()) {
-            let buffered_any = run.head.next_arrival != before.head.next_arrival;
-            if !buffered_any && !self.new_events(&run.id).any(triggers_check) {
-                continue;
-            }
-            if before.head.history_size > limits.history_bytes_max {
-                return Some((
-                    run.id.clone(),
-                    "Workflow history size exceeds limit. (setting: limit.historySize.error)",
-                ));
-            }
-            if run.head.next_event_id - 1 > limits.history_events_max {
-                return Some((
-                    run.id.clone(),
-                    "Workflow history count exceeds limit. (setting: limit.historyCount.error)",
-                ));
-            }
-        }
-        None
-    }
-
-    /// Finds an open run whose mutable state or largest new event batch is over its limit. Returns the run's id and the
-    /// reason for terminating it.
-    fn state_over_limit(&self) -> Option<(String, &'static str)> {
-        let limits = self.ctx.limits;
-        let known = self
-            .writing
-            .keys()
-            .filter(|run_id| self.before.runs.contains_key(*run_id));
-        for run in known
-            .filter_map(|run_id| self.get(run_id))
-            .filter(|run| run.is_running())
-        {
-            if run.head.state_bytes > limits.state_bytes_max {
-                return Some((
-                    run.id.clone(),
-                    "Workflow mutable state size exceeds limit. (setting: limit.mutableStateSize.error)",
-                ));
-            }
-            if self.batch_bytes(&run.id) > limits.transaction_bytes_max {
-                return Some((
-                    run.id.clone(),
-                    "Transaction size exceeds limit. (setting: system.transactionSizeLimit)",
-                ));
-            }
-        }
-        None
-    }
-
-    /// Rejects the input and discards all changes.
-    pub fn reject(self, rejection: Rejection) -> Step {
-        self.unchanged(reply::rejected(rejection))
-    }
-
-    /// Replies and discards all changes.
-    pub fn unchanged(self, reply: Reply) -> Step {
-        Step {
-            work: self.work.get(),
-            ..Step::unchanged(reply)
-        }
-    }
-}
-
-/// Replaces the reply of a step that was discarded because its run exceeded a limit.
-fn reply_after_termination(reply: Reply, reason: &str) -> Reply {
-    let rejection = reply::invalid_argument(reason);
-    match reply.kind {
-        Some(Kind::WorkflowTaskCompleted(mut completed)) => {
-            completed.next = None;
-            completed.eager_activities = Vec::new();
-            completed.another_task = false;
-            completed.failed = Some(rejection);
-            reply::of(Kind::WorkflowTaskCompleted(completed))
-        }
-        _ => reply::rejected(rejection),
     }
 }

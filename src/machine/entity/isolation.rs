@@ -1,8 +1,10 @@
-//! Keeps an entity from acting on another namespace.
+//! Prevents an entity from acting on another namespace without permission. [`crate::step`] checks each incoming outbox
+//! message here, and resets and restores check the histories that they copy.
 //!
 //! # Contract
-//! The receiver decides on each outbox message, by the sender that the shard has put into its origin. So the rules hold
-//! whatever a history says, and whichever path has sent the message.
+//! The receiver of an outbox message decides whether to accept it, based on the sender that the shard recorded in the
+//! input's origin. A user cannot forge the origin, so the rules apply even if a history was forged, and whichever code
+//! sent the message.
 //!
 //! | Message from another namespace | Is accepted |
 //! |---|---|
@@ -10,8 +12,9 @@
 //! | between a parent and its child | if the receiver's own state names the sender as that relative |
 //! | any other | never |
 //!
-//! A receiver cannot tell who asked for a request. So one leaves its namespace only from a command, whose worker is
-//! authorized in both, or from a reset whose caller is. An imported event never sends one, because anyone can write it.
+//! The receiver cannot tell which user caused a request, so the sending side must authorize it. Only two things may
+//! send a request to another namespace: a command from a worker, and a reset by a caller, that is authorized in both
+//! namespaces. An imported event never does, because anyone can forge a history file.
 
 use alloc::format;
 
@@ -36,7 +39,7 @@ pub(crate) enum Access {
 /// Decides whether the entity accepts a message from `sender`.
 ///
 /// # Errors
-/// The `NOT_FOUND` of an unknown namespace, so that the sender learns nothing about this one.
+/// The same `NOT_FOUND` as for an unknown namespace, so that the sender learns nothing about the receiver's namespace.
 pub(crate) fn check_delivery(draft: &Draft<'_>, sender: &EntityId, message: &Kind) -> Result<(), Rejection> {
     let is_local = sender.namespace_id == draft.id().namespace_id;
     let is_accepted = match message {
@@ -52,10 +55,11 @@ pub(crate) fn check_delivery(draft: &Draft<'_>, sender: &EntityId, message: &Kin
         Kind::ParentRecorded(recorded) => draft
             .get(&recorded.run_id)
             .is_none_or(|run| child::has_parent(run, sender)),
-        // Their handlers find the run by its parent.
+        // The handlers of these messages act only on a run that has the named parent.
         Kind::ParentClosed(_) | Kind::AwaitChild(_) => true,
         _ => false,
     };
+
     if is_accepted {
         Ok(())
     } else {
@@ -87,18 +91,25 @@ pub(crate) fn check_resend(
     )))
 }
 
-/// Checks an event of a history that is being restored. This tells the operator of a history that could not act on the
-/// namespace that it names. Ids that this cluster does not serve are left over from another cluster.
+/// Checks an event of a history that is being restored. This warns the operator early if the restored run would be
+/// unable to reach a namespace that its history names. Namespace ids that this cluster does not serve come from another
+/// cluster, and are ignored.
 ///
 /// # Errors
-/// `FAILED_PRECONDITION` if the event refers to another namespace, as no command in this cluster could.
+/// `FAILED_PRECONDITION` if the event refers to another namespace in a way that this cluster would not allow for a
+/// command.
 pub(crate) fn check_restored(draft: &Draft<'_>, event: &HistoryEvent) -> Result<(), Rejection> {
-    let (Some((name, id)), namespaces) = (other_namespace(draft, event), draft.ctx().namespaces) else {
+    let Some((name, id)) = other_namespace(draft, event) else {
         return Ok(());
     };
-    let Some(other) = namespaces.by_id(id).filter(|it| namespaces.id_of(&it.name).is_some()) else {
+    let namespaces = draft.ctx().namespaces;
+    let Some(other) = namespaces
+        .by_id(id)
+        .filter(|namespace| namespaces.id_of(&namespace.name).is_some())
+    else {
         return Ok(());
     };
+
     let problem = if name != other.name {
         "by its id but not by its name; the history is from that namespace, or has been altered".into()
     } else if draft.ctx().limits.cross_namespace_commands {
@@ -113,7 +124,8 @@ pub(crate) fn check_restored(draft: &Draft<'_>, event: &HistoryEvent) -> Result<
     )))
 }
 
-/// Returns the name and the id of the namespace to which an event makes its run send messages, if that is another one.
+/// Returns the name and the id of the namespace to which an event makes its run send messages, unless it is the run's
+/// own namespace.
 fn other_namespace<'a>(draft: &Draft<'_>, event: &'a HistoryEvent) -> Option<(&'a str, &'a str)> {
     let (name, id) = match event.attributes.as_ref()? {
         A::WorkflowExecutionStartedEventAttributes(a) => {
@@ -124,6 +136,6 @@ fn other_namespace<'a>(draft: &Draft<'_>, event: &'a HistoryEvent) -> Option<(&'
         A::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(a) => (&a.namespace, &a.namespace_id),
         _ => return None,
     };
-    // Old servers wrote no id. Messages are routed by it, so those reach no namespace.
+    // Old servers wrote no namespace id. Messages are routed by id, so such an event cannot reach another namespace.
     (!id.is_empty() && *id != draft.id().namespace_id).then_some((name.as_str(), id.as_str()))
 }

@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! The shard loads the entity record, the outbox, the receipts, and the runs that [`runs_needed`] returns. A run is
-//! loaded with all its rows except the cold ones and the history, of which only the first event is needed. Feeding
-//! the rows that steps have written to a [`Loader`] reproduces the entity's persisted state.
+//! loaded with all its rows except the cold rows (`cold.rs`) and the history, of which only the first event is needed.
+//! Feeding the rows that steps have written to a [`Loader`] reproduces the entity's persisted state.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

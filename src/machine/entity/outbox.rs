@@ -1,5 +1,8 @@
 //! Exactly-once messaging between entities: each message takes effect once, and its reply is applied once.
 //!
+//! A step changes only one entity. To affect another, for example to start a child or to signal a workflow, it adds a
+//! message to its own entity's *outbox*. The shard delivers the message, and this module handles both ends.
+//!
 //! # Contract
 //! A message is stored as a row of the sender ([`crate::Row::Send`]) until its reply is applied. The shard retries
 //! delivery, in order for each pair of entities, until it gets a reply, which it passes to the sender as an
@@ -15,8 +18,8 @@
 //! A retryable rejection creates no receipt and is not applied as a reply. The row stays and is delivered again.
 //!
 //! The shard reports a message that it cannot deliver with [`DeliveryBlocked`], and the sending run is then listed as
-//! stuck. A quota or a quarantine can refuse a start for days. Such a start is *blocked*, and its sender may
-//! [`withdraw`] it.
+//! stuck. A quota or a quarantine can prevent the start of a child or a scheduled workflow for days. Such a start is
+//! *blocked*, and its sender may [`abort`] it.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -31,7 +34,7 @@ use bristlecone_proto::entity::{
     reply::Kind as ReplyKind,
 };
 use bristlecone_proto::reply;
-use bristlecone_proto::{Message, record};
+use bristlecone_proto::{Message, Required, record};
 
 use crate::entity::draft::Draft;
 use crate::entity::row::Row;
@@ -44,8 +47,11 @@ use crate::{Step, schedule, stuck};
 /// Returns the stored reply if the message has been delivered before.
 pub(crate) fn stored_reply(entity: &Entity, origin: &Origin) -> Option<Reply> {
     let receipt = entity.receipts.get(&key(origin.sender.as_ref()?, origin.sequence))?;
-    // This crate encoded the receipt, so decoding should not fail. If it does, replying `Done` stops the redelivery.
-    Some(Reply::decode(receipt.reply.clone()).unwrap_or_else(|_| reply::done()))
+    // Loading the entity has already checked that its receipts can be decoded.
+    Some(Reply::decode(receipt.reply.clone()).unwrap_or_else(|error| {
+        let message = format!("corrupt record: Receipt.reply cannot be decoded: {error}");
+        reply::rejected(reply::plain(reply::code::INTERNAL, message))
+    }))
 }
 
 /// Adds a receipt to the step that handled a message, unless the step rejected it with a retryable error.
@@ -54,6 +60,7 @@ pub(crate) fn with_receipt(entity: &Entity, origin: &Origin, step: Step) -> Step
     if rejection(&step.reply).is_some_and(is_retryable) {
         return step;
     }
+
     let Step {
         next,
         mut rows,
@@ -73,6 +80,7 @@ pub(crate) fn with_receipt(entity: &Entity, origin: &Origin, step: Step) -> Step
         key,
         receipt: Some(receipt.into()),
     });
+
     Step {
         next: Some(next),
         rows,
@@ -118,14 +126,20 @@ pub(crate) fn apply_reply(mut draft: Draft<'_>, input: &OutboxReply) -> Step {
             "outbox reply names a different run than its outbox message",
         ));
     }
+
     let outcome = match input.reply.as_ref().and_then(|reply| reply.kind.clone()) {
         Some(ReplyKind::Rejected(rejection)) if is_retryable(&rejection) => return draft.unchanged(reply::done()),
         Some(ReplyKind::Rejected(rejection)) => Err(rejection),
         Some(kind) => Ok(kind),
         None => return draft.reject(reply::not_understood("reply")),
     };
+    let state = send.state();
+    let target = match send.target.required("Send.target") {
+        Ok(target) => target,
+        Err(missing) => return draft.reject(missing.into()),
+    };
+
     draft.take_send(input.sequence);
-    let (state, target) = (send.state(), send.target.unwrap_or_default());
     match send.input.and_then(|input| input.kind) {
         Some(input::Kind::StartChild(message)) => {
             child::on_start_reply(&mut draft, &send.run_id, &message, &target, &outcome);
@@ -157,6 +171,7 @@ pub(crate) fn apply_blocked(mut draft: Draft<'_>, report: &DeliveryBlocked) -> S
     else {
         return draft.unchanged(reply::done());
     };
+
     let blocks = is_newly_blocked(send, obstacle);
     let is_from_schedule = send.run_id.is_empty();
     let is_recorded = stuck::messages::record(&mut draft, sequence, obstacle);
@@ -165,9 +180,10 @@ pub(crate) fn apply_blocked(mut draft: Draft<'_>, report: &DeliveryBlocked) -> S
         if is_from_schedule {
             schedule::blocked(&mut draft, sequence, &report.message);
         } else {
-            child::withdraw_if_orphaned(&mut draft, sequence);
+            child::abort_if_orphaned(&mut draft, sequence);
         }
     }
+
     if blocks || is_recorded {
         draft.finish(reply::done())
     } else {
@@ -188,18 +204,19 @@ pub fn needs_operator(obstacle: Obstacle) -> bool {
     matches!(obstacle, Obstacle::Quota | Obstacle::Quarantine)
 }
 
-/// Withdraws a start by replacing it with an empty one.
+/// Aborts a start by replacing it with an empty one.
 ///
-/// The row cannot just be deleted, because an attempt may have succeeded, or may still be on its way. In the first case
-/// the empty start gets the stored reply. Otherwise it is rejected as invalid, and that receipt stops the late attempt.
-pub(crate) fn withdraw(draft: &mut Draft<'_>, sequence: u64) {
+/// The row cannot just be deleted, because an earlier delivery may have succeeded, or may still be in flight. If it
+/// succeeded, the receiver answers the empty start with its stored reply. Otherwise the receiver rejects the empty
+/// start as invalid and stores that rejection as the receipt, so a late delivery of the original start is rejected too.
+pub(crate) fn abort(draft: &mut Draft<'_>, sequence: u64) {
     let Some(send) = draft.send_mut(sequence) else { return };
     match send.input.as_mut().and_then(|input| input.kind.as_mut()) {
         Some(input::Kind::ScheduledStart(start)) => start.request = None,
         Some(input::Kind::StartChild(start)) => **start = StartChild::default(),
         _ => return,
     }
-    send.set_state(State::Withdrawn);
+    send.set_state(State::Aborted);
 }
 
 /// Returns the blocked starts, each with its sequence number.
@@ -263,6 +280,7 @@ pub(crate) fn check(entity: &Entity, run: &Run) -> Result<(), String> {
                 .and_then(initiated_event_id),
         );
     }
+
     let not_started = run
         .children
         .iter()

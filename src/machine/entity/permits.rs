@@ -1,8 +1,9 @@
 //! Derives permit rows, which count the running attempts and workflows that have a concurrency limit.
 //!
 //! # Contract
-//! An attempt has a row from its start until it ends or its run closes. A workflow has one from when it
-//! is dequeued until it closes. No operation frees a permit explicitly, so none can forget to, or do it twice.
+//! An attempt has a permit row from its start until it ends or its run closes. A workflow has a permit row from when it
+//! leaves the start queue until it closes. The rows are derived from the state at the end of each step, so a handler
+//! can neither leak a permit nor free it twice.
 
 use alloc::vec::Vec;
 
@@ -16,7 +17,9 @@ use crate::start_queue;
 /// Appends the row changes of a step that turned the run `before` into `now`.
 pub(crate) fn change(before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
     // Closing a run does not modify its started activities.
-    if let Some(before) = before.filter(|_| !now.is_running()) {
+    if !now.is_running()
+        && let Some(before) = before
+    {
         return free_all(before, rows);
     }
     let own = start_queue::permit(now);
@@ -65,8 +68,9 @@ pub(crate) fn of_run(run: &Run, permit: Option<record::Permit>) -> Row {
 
 /// Returns the permit that the activity's current attempt holds.
 fn of_activity<'a>(run: &Run, activity: &'a record::Activity) -> Option<&'a record::Permit> {
-    activity
-        .permit
-        .as_deref()
-        .filter(|_| is_started(activity) && run.is_running())
+    if is_started(activity) && run.is_running() {
+        activity.permit.as_deref()
+    } else {
+        None
+    }
 }

@@ -1,4 +1,5 @@
-//! Carries a soft start over to a copy of its entity that was loaded from the store.
+//! Preserves a *soft start* (a workflow task start that exists only in memory) when the shard reloads its entity. The
+//! shard extracts the start from the old copy of the entity, and applies it to the copy that it loads from the store.
 
 use alloc::boxed::Box;
 use alloc::string::String;

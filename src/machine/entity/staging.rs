@@ -1,11 +1,12 @@
-//! Staging: writes a run in chunks, for a history that is too large for one step.
+//! Staging: writes a run in chunks, when a reset or an import has a history that is too large for one step.
 //!
 //! # Contract
-//! A sender reads a history from a *source* and passes it on in [`Stage`] inputs. Each chunk is folded into the staged
-//! run, whose history and state rows are written as those of any run. But it has no visibility record, task, deadline
-//! or call, it is not the current run, and it is kept apart from [`Entity::runs`](crate::Entity::runs), so no request
-//! can see it. One later step *publishes* it with [`Draft::publish_staged`]. Only that step, and [`Stage::reapply`],
-//! know what the run is for. An import (`import.rs`) stages its run in the same way, with inputs of its own.
+//! The *sender*, such as the node that serves a reset request, reads a history from a *source* and sends it in
+//! [`Stage`] inputs. Each chunk is folded into the staged run, whose history and state are stored like any other run's.
+//! But no request can see the staged run: it has no visibility record, task, deadline or call, it is not the current
+//! run, and it is not in [`Entity::runs`](crate::Entity::runs). One later step *publishes* it with
+//! [`Draft::publish_staged`]. Only that step, and [`Stage::reapply`], are specific to resets. An import (`import.rs`)
+//! stages its run in the same way, with inputs of its own.
 //!
 //! An entity stages at most one run. Its record names that run, and says where to continue reading:
 //!
@@ -14,7 +15,7 @@
 //! | a chunk is repeated, or two senders race | a chunk has an effect only if it is the next one |
 //! | the sender crashes or times out | any sender with the same source continues at the cursor |
 //! | nobody continues | a wake discards the run after ten minutes |
-//! | a sender has another source | it is rejected as busy, unless the staging has stalled; then it replaces it |
+//! | a sender has a different source | rejected as busy, unless the existing staging has stalled and can be replaced |
 //! | the source run or the namespace is deleted | the same step discards the run |
 
 use alloc::string::String;
@@ -34,7 +35,8 @@ use crate::workflow::reset;
 
 /// A staged run is discarded this long after its last chunk.
 const EXPIRY_NANOS: i64 = 600_000 * NANOS_PER_MS;
-/// Another source may replace it after this long, which is enough for its sender to outlast a failover.
+/// After this long without a chunk, a sender with a different source may replace the staged run. This is long enough
+/// for the original sender to wait out a failover.
 const STALLED_NANOS: i64 = 10_000 * NANOS_PER_MS;
 
 /// Handles `Stage`. Idempotent.
@@ -45,6 +47,7 @@ pub(crate) fn stage(mut draft: Draft<'_>, input: &Stage) -> Step {
     let Some(staging) = draft.staging().filter(|staging| staging.run_id == input.run_id) else {
         return draft.reject(gone());
     };
+
     let reply = progress(&draft);
     if input.discard {
         draft.discard_staging();
@@ -53,6 +56,7 @@ pub(crate) fn stage(mut draft: Draft<'_>, input: &Stage) -> Step {
     if input.chunk != staging.chunks {
         return draft.unchanged(reply);
     }
+
     match add_chunk(&mut draft, input) {
         Ok(()) => {
             let reply = progress(&draft);
@@ -80,9 +84,12 @@ pub(crate) fn count_chunk(draft: &mut Draft<'_>) {
     staging.progress_time = now;
 }
 
-/// Returns the error for a sender whose staged run was discarded or published. It must begin again.
+/// Returns the error for a sender whose staged run was discarded or published. The sender must start over.
 pub(crate) fn gone() -> Rejection {
-    reply::plain(reply::code::ABORTED, "the staged run has changed, or no longer exists")
+    reply::plain(
+        reply::code::ABORTED,
+        "the staged run has changed, or no longer exists; retry the reset or import",
+    )
 }
 
 fn begin(mut draft: Draft<'_>, input: &Stage) -> Step {
@@ -97,11 +104,13 @@ fn begin(mut draft: Draft<'_>, input: &Stage) -> Step {
         }
         Some(_) | None => draft.discard_staging(),
     }
+
     if !input.source_run_id.is_empty()
         && let Err(rejection) = draft.find_run(&input.source_run_id)
     {
         return draft.reject(rejection);
     }
+
     let staging = record::Staging {
         run_id: draft.new_run_id(),
         source: input.source,
@@ -124,12 +133,14 @@ fn add_chunk(draft: &mut Draft<'_>, input: &Stage) -> Result<(), Rejection> {
     if let Some(reapply) = &input.reapply {
         reset::reapply_to_staged(draft, run_id, reapply)?;
     }
+
     draft.staging_mut().cursor.clone_from(&input.cursor);
     count_chunk(draft);
     Ok(())
 }
 
-/// Records the started event ids of pending activities, which their rows lack and their close events need.
+/// Records the started event ids of pending activities. Their close events will need these ids, and activity rows do
+/// not store them.
 fn note_started_activities(draft: &mut Draft<'_>, run_id: &str, batches: &[History]) {
     let mut started = core::mem::take(&mut draft.staging_mut().started_activities);
     for event in batches.iter().flat_map(|batch| &batch.events) {
@@ -142,8 +153,8 @@ fn note_started_activities(draft: &mut Draft<'_>, run_id: &str, batches: &[Histo
 }
 
 fn progress(draft: &Draft<'_>) -> Reply {
-    let (run_id, chunks, cursor) = draft.staging().map_or((String::new(), 0, None), |it| {
-        (it.run_id.clone(), it.chunks, it.cursor.clone())
+    let (run_id, chunks, cursor) = draft.staging().map_or((String::new(), 0, None), |staging| {
+        (staging.run_id.clone(), staging.chunks, staging.cursor.clone())
     });
     let pending_event_ids = draft
         .entity()

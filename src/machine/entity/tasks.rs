@@ -1,4 +1,7 @@
 //! Derives task queue backlog rows from the state of a run and its pending activities.
+//!
+//! A backlog row is a stored task that waits for a worker. At the end of a step, the draft derives these rows from both
+//! the old and the new state, and writes the difference. So the backlog always matches the state.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -30,6 +33,7 @@ pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
         .workflow_task
         .as_ref()
         .filter(|task| task.started_event_id == 0)?;
+
     let (mut key, task) = of_task(workflow_id, run, task);
     if let Some(lane) = start_queue::lane(run) {
         key.kind = TaskKind::StartQueue;
@@ -58,19 +62,20 @@ pub fn of_event(workflow_id: &str, run: &Run, scheduled_event_id: i64) -> Option
     }
 }
 
-/// Returns the offers to withdraw (`None`) and to add for the speculative workflow task, which has no backlog row.
+/// Returns the offers to cancel (`None`) and to add for the speculative workflow task, which has no backlog row.
 pub fn speculative_change(before: &Entity, now: &Entity) -> Vec<(TaskKey, Option<record::Task>)> {
     let of = |entity: &Entity| {
         let mut runs = entity.runs.values();
         runs.find_map(|run| {
+            let task = run.speculative.as_deref()?;
             // A task that was returned directly in a completion response was never offered.
-            let task = run
-                .speculative
-                .as_deref()
-                .filter(|_| !workflow_task::started_by_completion(run))?;
+            if workflow_task::started_by_completion(run) {
+                return None;
+            }
             Some(of_task(&entity.id.encoded_id, run, task))
         })
     };
+
     let before = of(before);
     let now = of(now);
     if before == now {
@@ -93,6 +98,7 @@ fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
         run_id: run.id.clone(),
         scheduled_event_id: task.scheduled_event_id,
     };
+
     let (fairness_key, fairness_weight) = fairness(task.priority.as_ref());
     let value = record::Task {
         workflow_id: workflow_id.to_string(),
@@ -112,6 +118,7 @@ pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) ->
     if !activity.offered || run.holds_back(activity) || run.is_changing_version() || run.waits_for_limit() {
         return None;
     }
+
     let priority = merge(run.head.priority.as_ref(), activity.priority.as_ref());
     let scheduled_time = in_real_time(run, activity.scheduled_time);
     let levels = if activity.priority_levels == 0 {
@@ -128,6 +135,7 @@ pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) ->
         run_id: run.id.clone(),
         scheduled_event_id: activity.scheduled_event_id,
     };
+
     let (fairness_key, fairness_weight) = fairness(priority.as_ref());
     let value = record::Task {
         workflow_id: workflow_id.to_string(),
@@ -219,8 +227,8 @@ fn level(levels: u32, priority: Option<&Priority>) -> u8 {
     }
 }
 
-/// Converts the time at which a task was scheduled, because a queue orders the tasks of many runs by age. A run skips
-/// time only while it has no backlog row, so the key of an existing row can be computed again.
+/// Converts a task's scheduled time from the run's virtual time to real time, because a queue orders the tasks of many
+/// runs by age. A run skips time only while it has no backlog row, so the key of an existing row can be computed again.
 fn in_real_time(run: &Run, scheduled: Option<Timestamp>) -> Option<Timestamp> {
     scheduled.map(|time| timestamp(run.real_time(nanos(&time)).0))
 }

@@ -1,4 +1,4 @@
-//! Tests of the entity id encoding. They live here because the proto crate, which defines it, builds no tests.
+//! Tests of the entity id encoding, which the proto crate defines.
 
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::EntityId;

@@ -1,8 +1,8 @@
-//! Derives the changes of the counters from which a namespace's quotas are enforced.
+//! Computes how a step changes its namespace's usage counters (stored bytes and open runs), on which quotas are based.
 //!
 //! # Contract
-//! Each run and schedule records in its head what it has added to the counters, and its deletion subtracts that.
-//! One from below the baseline feature level may have added nothing, and is counted from its next change on.
+//! Each run and schedule records in its head what it has added to the counters, and its deletion subtracts that. A run
+//! or schedule that was written before the counters existed has added nothing, and is counted when it next changes.
 
 use core::ops::{Add, AddAssign, Sub};
 
@@ -103,7 +103,8 @@ pub(crate) fn callback_bytes(entity: &Entity, results: &[Row]) -> i64 {
     let due = &entity.due_callbacks;
     let callbacks = due
         .changes()
-        .filter_map(|(_, before, now)| now.filter(|_| before.is_none()).map(Message::encoded_len));
+        .filter(|(_, before, _)| before.is_none())
+        .filter_map(|(_, _, added)| added.map(Message::encoded_len));
     let results = results.iter().map(|row| match row {
         Row::CallbackResult {
             result: Some(result), ..

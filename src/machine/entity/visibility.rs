@@ -1,4 +1,4 @@
-//! Derives a run's visibility record from its state.
+//! Derives a run's visibility record from its state. List and count queries search and return these records.
 
 use alloc::string::String;
 

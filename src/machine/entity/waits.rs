@@ -33,7 +33,10 @@ pub fn waits(entity: &Entity) -> Waits {
     Waits {
         is_busy: !entity.sends.is_empty() || run.is_some_and(Run::has_started_task),
         attempts: run.map_or(0, |run| {
-            run.activities.iter().filter(|(_, it)| activity::is_started(it)).count()
+            run.activities
+                .iter()
+                .filter(|(_, pending)| activity::is_started(pending))
+                .count()
         }),
         queued: run.filter(|run| !run.waits_for_limit()).map(queued).unwrap_or_default(),
         deadline: calls.chain(deadline::durable(entity)).min(),

@@ -1,4 +1,4 @@
-//! Wake: fires the timers and timeouts of an entity that are due.
+//! Handles the `Wake` input, which the shard sends at an entity's deadline: fires the timers and timeouts that are due.
 //!
 //! # Contract
 //! Due items are handled in time order, each as if it were the only one. Ties are handled in this order: timers,
@@ -41,7 +41,10 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
     let handled_through = draft.ctx().now.0;
     store_postponement(
         &mut draft,
-        postponed.map(|it| PostponedTimeouts { handled_through, ..it }),
+        postponed.map(|postponed| PostponedTimeouts {
+            handled_through,
+            ..postponed
+        }),
     );
     let Some(run) = draft.entity().current().filter(|run| run.is_running()) else {
         draft.rewrite_deadline();

@@ -1,13 +1,16 @@
 //! Dirty markers, which record that an entity must be copied from a migration's source.
 //!
-//! # Contract
-//! Whoever learns of a change at the source then adds a dirty marker to its entity. The copier reads the marker's
-//! counter, reads the source, imports what it has read, and clears the marker with that counter. The marker stays if
-//! its counter has changed, or if the copy is unsettled. So an entity without a marker has every change for which one
-//! was ever added.
+//! During a migration, Temporal (the *source*) keeps running the workflows, while a background job (the *copier*)
+//! imports them into this cluster. The markers tell the copier which copies are out of date.
 //!
-//! Adding a marker never fails, because a client's call depends on it. A full marker drops the runs that were named
-//! longest ago, which the source's listings have by then.
+//! # Contract
+//! A marker is added after each change at the source, for example by the proxy that forwarded a client's call. The
+//! copier reads the marker's counter, reads the source, imports what it has read, and asks to clear the marker with
+//! that counter. The marker stays if its counter has changed since, or if the copy is unsettled (see `import.rs`). So
+//! if an entity has no marker, its copy includes every change that was ever reported.
+//!
+//! Adding a marker never fails, because a client's call depends on it. If a marker lists too many runs, it drops the
+//! oldest. The copier then finds those runs by listing the workflow's runs at the source.
 
 use alloc::string::String;
 
@@ -26,9 +29,10 @@ const RUNS_MAX: usize = 1_024;
 /// Handles `AddDirtyMarker`.
 pub(crate) fn add(mut draft: Draft<'_>, input: &AddDirtyMarker) -> Step {
     let record = draft.record_mut();
-    // The outbox's sequence never repeats a number, even after the entity has been without a record.
+    // Take the counter from the outbox's sequence, which never repeats, even if the entity is deleted and recreated.
     let counter = record.next_send;
     record.next_send += 1;
+
     let marker = record.dirty_marker.get_or_insert_with(|| {
         DirtyMarker {
             floor: counter,
@@ -46,12 +50,15 @@ pub(crate) fn clear(mut draft: Draft<'_>, input: &ClearDirtyMarker) -> Step {
     let Some(mut marker) = draft.record().and_then(|record| record.dirty_marker.clone()) else {
         return draft.unchanged(answer(false));
     };
+
     let is_unsettled = draft.entity().current().is_some_and(|run| run.head.is_unsettled);
     let remains = marker.counter != input.counter || is_unsettled || input.is_partial;
-    // A run that was named later can have been dropped only if the marker is still full without the copied ones.
+    // Remove the runs that have been copied. If the marker is then no longer full, any dropped runs were older than the
+    // copy, and so have been copied too.
     marker.runs.retain(|_, named_at| *named_at > input.counter);
     marker.has_dropped_runs &= input.is_partial || marker.runs.len() >= RUNS_MAX;
     name_runs(&mut marker, &input.remaining_run_ids, input.counter);
+
     draft.record_mut().dirty_marker = remains.then_some(marker);
     draft.finish(answer(remains))
 }
@@ -59,7 +66,7 @@ pub(crate) fn clear(mut draft: Draft<'_>, input: &ClearDirtyMarker) -> Step {
 /// Checks that no import with a later view of the source has been applied. `read` is the counter that the sender read.
 ///
 /// # Errors
-/// `ABORTED` if one may have been.
+/// `ABORTED` if a more recent import may have been applied.
 pub(super) fn admit_import(draft: &mut Draft<'_>, read: u64) -> Result<(), Rejection> {
     if read == 0 {
         return Ok(());
@@ -70,11 +77,12 @@ pub(super) fn admit_import(draft: &mut Draft<'_>, read: u64) -> Result<(), Rejec
         .as_mut()
         .filter(|marker| marker.floor <= read);
     marker
-        .ok_or_else(|| outdated("the entity has been copied since this import began"))?
+        .ok_or_else(|| outdated("the import is outdated: the entity has been copied since this import began"))?
         .floor = read;
     Ok(())
 }
 
+/// Adds runs to the marker, and drops its oldest runs if it overflows.
 fn name_runs(marker: &mut DirtyMarker, run_ids: &[String], counter: u64) {
     // A client may send any run id, but only a UUID can name a run at the source.
     for id in run_ids.iter().filter(|id| ids::is_uuid(id)) {

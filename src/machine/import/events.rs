@@ -1,8 +1,8 @@
 //! Validates the events of an imported history.
 //!
 //! # Contract
-//! The checks reject what no server writes. They do not apply the limits on new requests, because the source has
-//! accepted these events under its own.
+//! The checks reject only histories that no server could have written. They do not apply this cluster's limits for new
+//! requests, because the source has already accepted these events under its own limits.
 
 use alloc::format;
 use alloc::string::String;
@@ -83,13 +83,13 @@ pub(super) fn complete_start(first: &mut HistoryEvent, entity: &EntityId, limits
         started.workflow_id.clone_from(&entity.encoded_id);
     }
     if started.workflow_id != entity.encoded_id {
-        return Err(invalid(format!(
-            "it starts another workflow than {:?}",
-            entity.encoded_id
-        )));
+        return Err(invalid(format!("its workflow id is not {:?}", entity.encoded_id)));
     }
-    let workflow_type = started.workflow_type.as_ref().map_or("", |it| &it.name);
-    let queue = started.task_queue.as_ref().map_or("", |it| &it.name);
+    let workflow_type = started
+        .workflow_type
+        .as_ref()
+        .map_or("", |workflow_type| &workflow_type.name);
+    let queue = started.task_queue.as_ref().map_or("", |queue| &queue.name);
     for (value, name) in [
         (&*started.workflow_id, "WorkflowId"),
         (workflow_type, "WorkflowType"),
@@ -143,7 +143,7 @@ pub(super) fn check_end(run: &Run) -> Result<(), Rejection> {
         .find(|(_, pending)| activity::is_started(pending) && run.is_running())
     {
         Some((id, _)) => Err(reply::invalid_argument(format!(
-            "the history has the start of the activity that event {id} scheduled, but not its end"
+            "the history is incomplete: the activity of event {id} has a started event, but no closing event"
         ))),
         None => Ok(()),
     }
@@ -158,7 +158,7 @@ pub(super) fn fault(run: &Run, event: &HistoryEvent, has_all_pending: bool) -> O
     let faults = [
         (
             event.event_type != event::type_of(attributes) as i32,
-            "its attributes are not those of its type",
+            "its attributes do not match its event type",
         ),
         (
             !event.event_time.as_ref().is_some_and(is_valid_time),

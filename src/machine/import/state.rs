@@ -1,4 +1,5 @@
-//! Gives an imported run the state that its history does not record.
+//! Gives an imported run the state that its history does not record, such as activity attempts, a retried workflow task
+//! and buffered events. `import.rs` calls this module after it has folded the run's events.
 
 use alloc::format;
 use alloc::string::String;
@@ -186,9 +187,9 @@ pub(super) fn apply(
         task.is_imported = is_copy && task.started_event_id != 0;
     }
     if let Some(mut versioning) = state.versioning.clone() {
-        versioning
-            .version_transition
-            .take_if(|_| run.head.workflow_task.is_none() && !run.is_paused());
+        if run.head.workflow_task.is_none() && !run.is_paused() {
+            versioning.version_transition = None;
+        }
         run.head.versioning = Some(versioning);
     }
     for (request_id, info) in &state.request_ids {
@@ -286,7 +287,7 @@ fn add_buffered(
     };
     let fault = events::fault(run, &event, has_all_pending).or_else(|| {
         let waits = event::is_buffered(event.event_type()) && run.has_started_task();
-        (!waits).then(|| String::from("it cannot be waiting for a workflow task"))
+        (!waits).then(|| String::from("its type is never buffered, or the run has no started workflow task"))
     });
     if let Some(fault) = fault {
         return Err(reply::invalid_argument(format!("a buffered event is invalid: {fault}")));
@@ -300,11 +301,11 @@ fn add_buffered(
 }
 
 fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_copy: bool) -> Result<(), Rejection> {
-    let by_name = run
-        .activity_ids
-        .get(&known.activity_id)
-        .filter(|_| known.scheduled_event_id == 0);
-    let id = by_name.copied().unwrap_or(known.scheduled_event_id);
+    let id = if known.scheduled_event_id == 0 {
+        run.activity_ids.get(&known.activity_id).copied().unwrap_or(0)
+    } else {
+        known.scheduled_event_id
+    };
     let is_open = run.is_running();
     let invalid = |text: &str| reply::invalid_argument(format!("the state of the activity of event {id} {text}"));
     let times = [
@@ -321,11 +322,12 @@ fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_c
     }
     let Some(folded) = run.activities.get(&id).cloned() else {
         return if is_open {
-            Err(invalid("has no such pending activity in the history"))
+            Err(invalid("does not match any pending activity in the history"))
         } else {
             Ok(())
         };
     };
+
     let mut updated = record::Activity {
         scheduled_event_id: id,
         scheduled_batch_id: folded.scheduled_batch_id,
@@ -351,12 +353,13 @@ fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_c
         cancel_requested_event_id: folded.cancel_requested_event_id,
         stamp: folded.stamp,
         // The shard still counts this permit, so it might not grant another one.
-        permit: folded
-            .permit
-            .clone()
-            .filter(|_| is_copy && known.started_time == folded.started_time),
+        permit: if is_copy && known.started_time == folded.started_time {
+            folded.permit.clone()
+        } else {
+            None
+        },
         is_standalone_pause: false,
-        imported_start: known.started_time.filter(|_| is_copy),
+        imported_start: if is_copy { known.started_time } else { None },
         ..known.clone()
     };
     if updated.original_options.is_none() {
@@ -367,6 +370,7 @@ fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_c
             .unwrap_or_else(|| activity::current_options(&folded));
         updated.original_options = Some(original).filter(|original| *original != activity::current_options(&updated));
     }
+
     let is_due = updated.scheduled_time.as_ref().map_or(0, nanos) <= now;
     updated.offered = is_open && is_due && !updated.paused && !activity::is_started(&updated);
     if updated != folded {

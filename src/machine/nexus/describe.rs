@@ -1,5 +1,5 @@
-//! Describes pending operations. The `BLOCKED` state is added later, because the state machine does not know the
-//! circuit breakers.
+//! Describes pending Nexus operations for describe responses. The `BLOCKED` state is added later, because the state
+//! machine does not know the circuit breakers.
 
 use alloc::vec::Vec;
 

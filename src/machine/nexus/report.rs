@@ -1,4 +1,5 @@
-//! Applies what handlers report: the results of start and cancel calls, and completions.
+//! Applies what Nexus handlers report to an operation: the results of start and cancel calls, and asynchronous
+//! completions.
 
 use alloc::format;
 use alloc::string::String;
@@ -7,7 +8,6 @@ use alloc::vec::Vec;
 use bristlecone_proto::entity::nexus_call_result::Result as CallResult;
 use bristlecone_proto::entity::{CompleteNexusOperation, NexusCallResult, Rejection};
 use bristlecone_proto::record::{CallState, NexusOperation};
-use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::common::v1::Link;
 use bristlecone_proto::temporal::api::enums::v1::TimeoutType;
 use bristlecone_proto::temporal::api::failure::v1::Failure;
@@ -18,13 +18,13 @@ use bristlecone_proto::temporal::api::history::v1::{
 };
 use bristlecone_proto::time::{NANOS_PER_MS, RealTime, nanos, timestamp};
 use bristlecone_proto::{EntityKind, Message};
+use bristlecone_proto::{camel, reply};
 use prost_types::Timestamp;
 
 use super::{call_error, close, time_out};
 use crate::context::Limits;
 use crate::entity::calls::{self, Backoff};
 use crate::entity::draft::Draft;
-use crate::workflow::command::camel;
 use crate::workflow::{event, fold};
 use crate::{Step, validate};
 
@@ -61,7 +61,11 @@ pub(crate) fn call_result(mut draft: Draft<'_>, input: &NexusCallResult) -> Step
         }
         (CallResult::Outcome(outcome), false) => close(&mut draft, run_id, &operation, outcome, &links),
         (CallResult::OutOfTime(timeout), false) => time_out(&mut draft, run_id, &operation, timeout_type(*timeout)),
-        (CallResult::Started(_), true) => return draft.reject(reply::invalid_argument("a cancel call starts nothing")),
+        (CallResult::Started(_), true) => {
+            return draft.reject(reply::invalid_argument(
+                "the result of a Nexus cancel call cannot report a started operation",
+            ));
+        }
         (CallResult::Outcome(outcome), true) => {
             return end_cancel_call(draft, run_id, &operation, outcome.failure.as_ref());
         }
@@ -161,7 +165,8 @@ fn back_off(draft: &mut Draft<'_>, input: &NexusCallResult, state: &CallState, f
     let next = calls::retried(draft, state, failure, backoff);
     let run = draft.run_mut(&input.run_id);
     let on_run_clock = |time: Option<Timestamp>| time.map(|time| timestamp(run.virtual_time(RealTime(nanos(&time)))));
-    let (due, last_complete_time) = (on_run_clock(next.due), on_run_clock(next.last_complete_time));
+    let due = on_run_clock(next.due);
+    let last_complete_time = on_run_clock(next.last_complete_time);
     let next = Some(CallState {
         due,
         last_complete_time,
@@ -185,7 +190,7 @@ fn started(operation: &NexusOperation, token: &str) -> A {
     })
 }
 
-/// Records that the handler accepted the cancellation request, or that the request failed for good.
+/// Records that the handler accepted the cancellation request, or that the request failed permanently.
 fn end_cancel_call(mut draft: Draft<'_>, run_id: &str, operation: &NexusOperation, failure: Option<&Failure>) -> Step {
     let now = draft.now();
     let scheduled_event_id = operation.scheduled_event_id;

@@ -1,4 +1,4 @@
-//! The checks that a workflow's command and a client's request for a new operation have in common.
+//! Validation of a new Nexus operation that is shared by a workflow's command and a client's standalone request.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

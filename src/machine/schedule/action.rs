@@ -6,7 +6,7 @@
 //! | the workflow closes before the reply to its start arrives | the close message also confirms the start |
 //! | the start is rejected, for example because the id is in use | the action is dropped and not counted |
 //! | the workflow is retried, continued as new or reset | only its last run sends a close message |
-//! | the start is blocked, for example by a quota | it waits, and may be withdrawn (`waiting.rs`) |
+//! | the start is blocked, for example by a quota | it waits, and may be aborted (`waiting.rs`) |
 //! | the schedule is deleted | the other messages already sent take effect, and their replies are ignored |
 
 use alloc::format;
@@ -33,9 +33,8 @@ use bristlecone_proto::time::{SECOND, UnixNanos, nanos, timestamp};
 use bristlecone_proto::{Message, record};
 use jiff::Timestamp;
 
-use super::{Missed, advance, catchup_window, waiting};
+use super::{Missed, PAUSED_BY_FAILURE, advance, catchup_window, waiting};
 use crate::entity::draft::Draft;
-use crate::stuck::PAUSED_BY_FAILURE;
 use crate::workflow::start::policy::{self, Decision};
 use crate::workflow::{start as workflow_start, time_skipping};
 use crate::{Step, payload};
@@ -385,7 +384,10 @@ fn is_for_run(message: &ScheduledClosed, first_run_id: &str) -> bool {
 /// Handles the reply to the `ScheduledStart` of `action`, whose message was in `state`.
 pub(crate) fn started(draft: &mut Draft<'_>, action: u64, state: State, outcome: &Result<ReplyKind, Rejection>) {
     let now = draft.now();
-    let Some(starting) = draft.schedule_mut().and_then(|it| take_starting(&mut it.head, action)) else {
+    let Some(starting) = draft
+        .schedule_mut()
+        .and_then(|schedule| take_starting(&mut schedule.head, action))
+    else {
         return;
     };
     if state != State::Pending {
@@ -394,8 +396,8 @@ pub(crate) fn started(draft: &mut Draft<'_>, action: u64, state: State, outcome:
     let Some(schedule) = draft.schedule_mut() else { return };
     if let Ok(ReplyKind::Start(response)) = outcome {
         record_start(&mut schedule.head, starting, &response.run_id, now);
-    } else if state == State::Withdrawn {
-        waiting::withdrawn(draft, &starting);
+    } else if state == State::Aborted {
+        waiting::aborted(draft, &starting);
     } else {
         if let Err(rejection) = outcome {
             schedule.head.rejected_starts = schedule.head.rejected_starts.saturating_add(1);
@@ -552,6 +554,7 @@ fn record_close(draft: &mut Draft<'_>, message: &ScheduledClosed) {
         if let Some(note) = note {
             state.paused = true;
             state.notes = note;
+            head.is_paused_by_failure = true;
             head.conflict_token += 1;
         }
     }

@@ -13,7 +13,7 @@ use super::{ActionTime, action, catchup_window, overlap, seed, spend, start_work
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
 
-/// Maximum number of due times that one step processes. The next step handles the rest.
+/// Maximum number of due times that a single step processes. The next step handles the rest.
 const TIMES_MAX: usize = 10_000;
 /// Search budget of one step, shared by due times, backfills and the search for the next time.
 const STEP_PROBES: usize = 40_000;
@@ -22,14 +22,14 @@ const STEP_PROBES: usize = 40_000;
 const SEARCH_BACKOFF: i64 = SECOND / 10;
 /// A search that used more probes than this persists its progress, so that the next search does not repeat the work.
 const CHECKPOINT_PROBES: usize = 1_000;
-/// Maximum number of backfill times that one step buffers.
+/// Maximum number of backfill times that a single step buffers.
 const BACKFILL_TIMES_MAX: usize = 100;
 /// Maximum number of starts in flight.
 const STARTS_MAX: usize = 100;
 /// Maximum total size of the starts in flight. Each carries the workflow's input, and a step's messages must fit in
 /// one log entry.
 const STARTS_BYTES_MAX: usize = 8 << 20;
-/// Maximum total size of the starts that one step sends. The remaining starts are sent when the replies arrive.
+/// Maximum total size of the starts that a single step sends. The remaining starts are sent when the replies arrive.
 const STEP_STARTS_BYTES_MAX: usize = 1 << 20;
 /// Delay before retrying starts that were deferred because the node was low on memory or the cluster was held.
 const DEFERRAL: i64 = SECOND / 2;
@@ -109,7 +109,12 @@ fn buffer_due_times(draft: &mut Draft<'_>, probes: &mut usize) -> bool {
             continue;
         }
         let lateness = now.saturating_sub(next.actual);
-        match cutover_delay.filter(|_| lateness <= MOVE_DELAY_MAX) {
+        let delay = if lateness <= MOVE_DELAY_MAX {
+            cutover_delay
+        } else {
+            None
+        };
+        match delay {
             Some(delay) if delay.runs_in_turn => buffer(draft, next, ScheduleOverlapPolicy::BufferAll, false),
             None if lateness > window => record_miss(draft, Missed::Late),
             Some(_) | None => buffer(draft, next, ScheduleOverlapPolicy::Unspecified, false),

@@ -1,4 +1,5 @@
-//! Matches civil times against one calendar of a schedule spec, independently of the time zone.
+//! Matches civil times (local dates and wall-clock times) against one calendar of a schedule spec, independently of the
+//! time zone.
 
 use bristlecone_proto::temporal::api::schedule::v1::{Range, StructuredCalendarSpec};
 use jiff::civil::{Date, DateTime};

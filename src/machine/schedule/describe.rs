@@ -182,12 +182,11 @@ pub fn refresh_listed_times(
     if !info.paused || times.first().is_none_or(|first| nanos(first) > now) {
         return;
     }
-    match info
-        .spec
-        .as_ref()
-        .filter(|_| !is_spec_partial)
-        .and_then(|spec| Spec::new(spec).ok())
-    {
+    let spec = match &info.spec {
+        Some(spec) if !is_spec_partial => Spec::new(spec).ok(),
+        _ => None,
+    };
+    match spec {
         Some(spec) => {
             let seed = seed_of(namespace_id, schedule_id);
             let search = spec.after(&seed, now, REFRESH_PROBES);
@@ -226,7 +225,7 @@ fn record_with(entity: &EntityId, schedule: &Schedule, times: Vec<UnixNanos>) ->
     }
     if let Some(listing) = head.listing {
         let progress = [
-            (NEXT_ACTION_TIME, next.filter(|_| !paused).and_then(datetime)),
+            (NEXT_ACTION_TIME, if paused { None } else { next.and_then(datetime) }),
             (
                 IDLE_CLOSE_TIME,
                 listing.idle_close_time.as_ref().map(nanos).and_then(datetime),

@@ -1,8 +1,9 @@
 //! Imports a schedule so that it continues where its source stopped.
 //!
 //! # Contract
-//! The import takes no action. It leaves the schedule due, and the first wake handles the times after `processed` as it
-//! would after an outage. A time that passes during a cutover runs late, but once, even after its catchup window.
+//! The import itself starts no workflow. It sets a deadline that is already due, and the first wake then catches up on
+//! the scheduled times after `processed`, as it would after an outage. An action that falls due during a migration's
+//! cutover runs late, but exactly once, even if its catchup window has ended.
 
 use alloc::format;
 use alloc::sync::Arc;
@@ -16,7 +17,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::CreateScheduleRequest
 use bristlecone_proto::time::{SECOND, UnixNanos, nanos, timestamp};
 
 use super::action::RECENT_ACTIONS;
-use super::{BUFFER_MAX, FIRST_CONFLICT_TOKEN, new_schedule, seed, spend};
+use super::{BUFFER_MAX, FIRST_CONFLICT_TOKEN, PAUSED_BY_FAILURE, new_schedule, seed, spend};
 use crate::entity::Schedule;
 use crate::entity::draft::Draft;
 
@@ -76,9 +77,17 @@ pub(crate) fn import(draft: &mut Draft<'_>, input: &Import, imported: &ImportSch
         ..Default::default()
     };
     let older_actions = info.recent_actions.len().saturating_sub(RECENT_ACTIONS);
+    // A description in Temporal's API shows the cause of a pause only in its notes.
+    let is_paused_by_failure = schedule
+        .head
+        .state
+        .as_ref()
+        .is_some_and(|state| state.paused && state.notes.starts_with(PAUSED_BY_FAILURE));
+
     let head = record::ScheduleHead {
         conflict_token: token.clamp(FIRST_CONFLICT_TOKEN, COUNT_MAX),
         state: schedule.head.state.clone(),
+        is_paused_by_failure,
         processed: Some(timestamp(processed)),
         // The source's clock may be ahead. A deadline row needs a positive time.
         wake: Some(timestamp(processed.min(draft.now()).max(1))),
@@ -111,7 +120,10 @@ fn check(imported: &ImportSchedule, info: &ScheduleInfo) -> Result<(), Rejection
         .max(info.running_workflows.len());
     let faults = [
         (
-            imported.description.as_ref().is_none_or(|it| it.schedule.is_none()),
+            imported
+                .description
+                .as_ref()
+                .is_none_or(|description| description.schedule.is_none()),
             "has no definition",
         ),
         (
@@ -155,8 +167,8 @@ fn processed(draft: &Draft<'_>, schedule: &Schedule, imported: &ImportSchedule, 
     let buffered = imported
         .buffered
         .iter()
-        .filter(|it| !it.manual)
-        .filter_map(|it| it.actual_time.as_ref().map(nanos));
+        .filter(|action| !action.manual)
+        .filter_map(|action| action.actual_time.as_ref().map(nanos));
     started
         .filter(|at| *at > given)
         .filter(is_in_spec)

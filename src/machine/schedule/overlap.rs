@@ -23,7 +23,7 @@ pub(super) struct Plan {
     pub terminate: bool,
 }
 
-/// Returns the most workflows that a schedule may start for automatic actions that are all due at once, as in a
+/// Returns the most workflows that a schedule may start for automatic actions that are all due together, as in a
 /// backfill. `info` gives its running workflows and buffered actions.
 ///
 /// The result is 0 while the schedule is paused, and `usize::MAX` if it has no limit on its actions. Otherwise it is
@@ -158,7 +158,7 @@ mod tests {
         assert_eq!(outcome(&[AllowAll, Skip, AllowAll], true), of(&[0, 2], None, &[], 1));
     }
 
-    /// Returns how many of five actions that are due at once start, if each workflow closes before the next plan.
+    /// Returns how many of five actions that are due together start, if each workflow closes before the next plan.
     fn starts(policy: Policy, mut is_running: bool) -> usize {
         let mut waiting = buffered(&[policy; 5]);
         let mut starts = 0;

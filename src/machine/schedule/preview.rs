@@ -1,4 +1,4 @@
-//! Computes the next times of a spec that belongs to no schedule yet.
+//! Computes the next times that match a spec, so that a user can preview them before saving a schedule.
 
 use alloc::vec::Vec;
 

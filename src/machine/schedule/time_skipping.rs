@@ -70,7 +70,9 @@ pub(super) fn advance(draft: &mut Draft<'_>, next: Option<UnixNanos>) -> Option<
         skipping.offset = skipping.offset.saturating_add(until - now);
         count_skip(skipping);
         // The last allowed skip still completes the fast-forward, once the actions at its target are taken.
-        if let Some(config) = skipping.config.as_mut().filter(|_| until == target) {
+        if until == target
+            && let Some(config) = &mut skipping.config
+        {
             config.enabled = true;
         }
         let offset = skipping.offset;

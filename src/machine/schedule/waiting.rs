@@ -1,9 +1,12 @@
-//! Keeps the starts that wait in the outbox under their schedule's control.
+//! Applies changes of a schedule to workflow starts that it has already sent, but that are still waiting in its outbox.
+//! Otherwise a paused or deleted schedule could start workflows much later.
 //!
 //! # Contract
-//! A start *waits* if it is blocked, as by a quota, or if its namespace has a start rate limit. It counts as buffered.
+//! A start *waits* if it is blocked, for example by a quota, or if its namespace has a start rate limit. A waiting
+//! start is reported as a buffered action. An action is *automatic* if it comes from the spec, and not from a trigger
+//! or a backfill.
 //!
-//! | Event | Waiting starts that are withdrawn | Once the receiver confirms that, their actions |
+//! | Event | Waiting starts that are aborted | Once the receiver confirms that, their actions |
 //! |---|---|---|
 //! | the schedule is deleted | all | are forgotten |
 //! | its action, policies or remaining actions are updated | all | return to the buffer |
@@ -28,7 +31,7 @@ use crate::entity::outbox;
 pub(crate) fn blocked(draft: &mut Draft<'_>, action: u64, message: &str) {
     if !in_flight(draft).any(|(start, _)| start.action == action) {
         // The schedule that sent it has been deleted.
-        return outbox::withdraw(draft, action);
+        return outbox::abort(draft, action);
     }
     if let Some(schedule) = draft.schedule_mut() {
         schedule.head.blocked_by = message.chars().take(REJECTION_CHARS_MAX).collect();
@@ -36,14 +39,14 @@ pub(crate) fn blocked(draft: &mut Draft<'_>, action: u64, message: &str) {
     advance::run(draft);
 }
 
-/// Withdraws the automatic starts that a pause or the catchup window rules out.
+/// Aborts the automatic starts that a pause or the catchup window rules out.
 pub(super) fn review(draft: &mut Draft<'_>) {
     let is_paused = draft
         .entity()
         .schedule
         .as_ref()
         .is_some_and(|schedule| is_paused(&schedule.head));
-    withdraw(draft, |draft, start| {
+    abort(draft, |draft, start| {
         is_automatic(start) && (is_paused || is_late(draft, start))
     });
     if !in_flight(draft).any(|(_, state)| state != State::Pending)
@@ -55,22 +58,22 @@ pub(super) fn review(draft: &mut Draft<'_>) {
     }
 }
 
-/// Withdraws the waiting starts that `selects` accepts.
-pub(super) fn withdraw(draft: &mut Draft<'_>, selects: impl Fn(&Draft<'_>, &ScheduleStarting) -> bool) {
+/// Aborts the waiting starts that `selects` accepts.
+pub(super) fn abort(draft: &mut Draft<'_>, selects: impl Fn(&Draft<'_>, &ScheduleStarting) -> bool) {
     let actions: Vec<u64> = starts(draft)
         .filter(|start| selects(draft, start))
         .map(|start| start.action)
         .collect();
     for action in actions {
-        outbox::withdraw(draft, action);
+        outbox::abort(draft, action);
     }
 }
 
-/// Counts the withdrawn automatic starts against a limit on actions that an update has just set, because [`withdrawn`]
+/// Counts the aborted automatic starts against a limit on actions that an update has just set, because [`aborted`]
 /// gives each one back. The remaining actions can be negative until then.
 pub(super) fn charge_to_new_limit(draft: &mut Draft<'_>) {
     let starts = in_flight(draft)
-        .filter(|(start, state)| is_automatic(start) && *state == State::Withdrawn)
+        .filter(|(start, state)| is_automatic(start) && *state == State::Aborted)
         .count();
     let Some(schedule) = draft.schedule_mut() else { return };
     if let Some(state) = schedule.head.state.as_mut().filter(|state| state.limited_actions) {
@@ -80,8 +83,8 @@ pub(super) fn charge_to_new_limit(draft: &mut Draft<'_>) {
     }
 }
 
-/// Handles the confirmation that a withdrawn start has not taken effect.
-pub(super) fn withdrawn(draft: &mut Draft<'_>, start: &ScheduleStarting) {
+/// Handles the confirmation that an aborted start has not taken effect.
+pub(super) fn aborted(draft: &mut Draft<'_>, start: &ScheduleStarting) {
     let is_late = is_late(draft, start);
     let buffer_max = draft.ctx().limits.schedules.buffer_max;
     let Some((action, schedule)) = start.buffered.zip(draft.schedule_mut()) else {
@@ -108,8 +111,10 @@ pub(super) fn withdrawn(draft: &mut Draft<'_>, start: &ScheduleStarting) {
 /// If a start has waited beyond its catchup window, drops the automatic actions that became late behind it.
 pub(super) fn drop_late_behind(draft: &mut Draft<'_>, start: &ScheduleStarting) {
     let now = draft.now();
-    let is_late = is_late(draft, start);
-    let Some(schedule) = draft.schedule_mut().filter(|_| is_late) else {
+    if !is_late(draft, start) {
+        return;
+    }
+    let Some(schedule) = draft.schedule_mut() else {
         return;
     };
     let earliest = now.saturating_sub(catchup_window(schedule));
@@ -136,7 +141,7 @@ pub(super) fn starts<'d>(draft: &'d Draft<'_>) -> impl Iterator<Item = &'d Sched
     in_flight(draft).filter_map(move |(start, state)| match state {
         State::Pending => is_limited.then_some(start),
         State::Blocked => Some(start),
-        State::Withdrawn => None,
+        State::Aborted => None,
     })
 }
 

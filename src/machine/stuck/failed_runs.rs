@@ -1,8 +1,9 @@
 //! Detects a workflow whose runs keep failing, and are started again by a retry policy or a cron schedule.
 //!
 //! # Contract
-//! The open run is stuck from the third consecutive failure, until its history has got past the point at which the
-//! earlier runs failed. Otherwise a long workflow would stay marked for months after an outage.
+//! After three consecutive failures, the open run is marked as stuck. The mark is removed once its history passes the
+//! point at which the earlier runs failed. Without that rule, a long workflow would stay marked for months after an
+//! outage.
 
 use alloc::boxed::Box;
 use alloc::format;
@@ -24,7 +25,7 @@ pub(crate) fn for_successor(closed: &Run, failure: Option<&Failure>) -> Option<B
         .head
         .stuck_state
         .as_ref()
-        .map_or((0, 0), |it| (it.failed_runs, it.failed_at_event_id));
+        .map_or((0, 0), |state| (state.failed_runs, state.failed_at_event_id));
     // A run that timed out has survived all its workflow tasks, so progress says nothing about the next one.
     let timed_out = closed.head.status() == WorkflowExecutionStatus::TimedOut;
     let failed_at = if timed_out {

@@ -3,8 +3,8 @@
 //! # Contract
 //! - For a long backoff, an SDK records a marker with the failure and starts a timer. The backoff is remembered until
 //!   the timer is canceled, or has fired and a workflow task has completed.
-//! - For a short one, it retries in memory and counts the retries in its workflow task heartbeats. They are added up
-//!   until a local activity has an outcome or the heartbeats end.
+//! - For a short backoff, the SDK retries in memory and counts the retries in its workflow task heartbeats. The counts
+//!   are added up until a local activity has an outcome or the heartbeats end.
 //!
 //! A marker that cannot be read, for example because a codec has encrypted it, is ignored.
 
@@ -35,7 +35,7 @@ pub(crate) fn task_completed(run: &mut Run, completed: &WorkflowTaskCompletedEve
     let retries = completed
         .metering_metadata
         .as_ref()
-        .map_or(0, |it| it.nonfirst_local_activity_execution_attempts);
+        .map_or(0, |metering| metering.nonfirst_local_activity_execution_attempts);
     if retries > 0 || run.head.stuck_state.is_some() {
         let state = run.head.stuck_state.get_or_insert_default();
         state.local_retries = state.local_retries.saturating_add(retries);
@@ -57,7 +57,7 @@ pub(crate) fn marker_recorded(run: &mut Run, marker_event_id: i64, marker: &Mark
     let mut failures = marker
         .failure
         .iter()
-        .chain(marker.failure.as_ref().and_then(|it| it.cause.as_deref()));
+        .chain(marker.failure.as_ref().and_then(|failure| failure.cause.as_deref()));
     if marker.failure.is_none() || failures.any(is_benign) {
         return;
     }
@@ -77,7 +77,9 @@ pub(crate) fn marker_recorded(run: &mut Run, marker_event_id: i64, marker: &Mark
 pub(crate) fn timer_started(run: &mut Run, event_id: i64, timer: &TimerStartedEventAttributes) {
     let Some(state) = &mut run.head.stuck_state else { return };
     let length_ms = duration_nanos(timer.start_to_fire_timeout.as_ref()) / NANOS_PER_MS;
-    let fits = |it: &&mut LocalBackoff| it.timer_event_id == 0 && it.backoff_ms.abs_diff(length_ms) <= ROUNDING_MS;
+    let fits = |backoff: &&mut LocalBackoff| {
+        backoff.timer_event_id == 0 && backoff.backoff_ms.abs_diff(length_ms) <= ROUNDING_MS
+    };
     if let Some(backoff) = state.local_backoffs.iter_mut().find(fits) {
         backoff.timer_event_id = event_id;
     }
@@ -129,7 +131,7 @@ fn read(marker: &MarkerRecordedEventAttributes) -> Option<LocalBackoff> {
             .get(key)?
             .payloads
             .first()
-            .filter(|it| it.data.len() <= DETAIL_BYTES_MAX)?;
+            .filter(|payload| payload.data.len() <= DETAIL_BYTES_MAX)?;
         serde_json::from_slice(&payload.data).ok()
     };
     let number = |value: &Value, path: &str| value.pointer(path)?.as_i64();

@@ -1,9 +1,10 @@
-//! Marks a run whose outbox message cannot be delivered, such as the start of a child over a quota.
+//! Marks a run as stuck if one of its outbox messages cannot be delivered, for example because a quota blocks the start
+//! of a child.
 //!
 //! # Contract
-//! The shard reports each such message repeatedly. A sender records one message for each reason, so a blocked fan-out
-//! changes the run once. The step that removes the message from the outbox also removes its record, or passes it
-//! on to another blocked start.
+//! The shard reports each such message repeatedly. The sending run records only one message for each reason, so a
+//! thousand blocked children cause only one change to the run. When the recorded message leaves the outbox, its record
+//! is removed, or moves to another start that is still blocked.
 
 use alloc::format;
 use alloc::string::String;
@@ -43,14 +44,19 @@ pub(crate) fn record(draft: &mut Draft<'_>, sequence: u64, obstacle: Obstacle) -
 /// Removes the records of the messages that have left the outbox. Call it at the end of a step.
 pub(crate) fn forget_removed(draft: &mut Draft<'_>) {
     let changes = draft.entity().sends.changes();
-    let removed = changes.filter_map(|(sequence, before, now)| Some((*sequence, before.filter(|_| now.is_none())?)));
-    let known =
-        removed.filter(|(sequence, send)| recorded(draft, &send.run_id).iter().any(|it| it.sequence == *sequence));
+    let removed = changes
+        .filter(|(_, _, now)| now.is_none())
+        .filter_map(|(sequence, before, _)| Some((*sequence, before?)));
+    let known = removed.filter(|(sequence, send)| {
+        recorded(draft, &send.run_id)
+            .iter()
+            .any(|blocked| blocked.sequence == *sequence)
+    });
     let known: Vec<(u64, String, State)> = known
         .map(|(at, send)| (at, send.run_id.clone(), send.state()))
         .collect();
     for (sequence, run_id, state) in known {
-        // Only a start can be blocked or withdrawn, so the reason of such a message also fits another blocked start.
+        // Only a start can be blocked or aborted, so the reason of such a message also fits another blocked start.
         let next = outbox::blocked(draft)
             .find(|(_, send)| send.run_id == run_id)
             .map(|(next, _)| next);

@@ -15,7 +15,7 @@ use crate::activity::standalone::{check_ids, check_length};
 use crate::budget::MASK_PATHS_MAX;
 use crate::context::Limits;
 
-/// The fields that the four requests share. Those that a request lacks are empty.
+/// The fields that the four requests share. A field is empty if the request does not have it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ActivityCommand<'a> {
     /// The activity's id.

@@ -57,14 +57,14 @@ fn parse_http_url(url: &str) -> Result<Url, String> {
         return Err(format!("invalid url: unknown scheme: {url}"));
     }
     // The `url` crate reads `http:///x` and `http:x` as `http://x`. For Temporal they have no host.
-    let lacks_authority = Cell::new(false);
+    let is_missing_authority = Cell::new(false);
     let on_violation = |violation: SyntaxViolation| {
         if violation == SyntaxViolation::ExpectedDoubleSlash {
-            lacks_authority.set(true);
+            is_missing_authority.set(true);
         }
     };
     let parsed = Url::options().syntax_violation_callback(Some(&on_violation)).parse(url);
-    if lacks_authority.get() || parsed == Err(ParseError::EmptyHost) {
+    if is_missing_authority.get() || parsed == Err(ParseError::EmptyHost) {
         return Err("invalid url: missing host".into());
     }
     parsed.map_err(|error| format!("invalid url: {error}: {url}"))

@@ -98,8 +98,9 @@ pub(crate) fn check(attributes: Option<&SearchAttributes>, ctx: &StepContext<'_>
         ));
     }
     for (name, payload) in &attributes.indexed_fields {
-        let Some(value_type) = type_of(name, ctx).filter(|_| !is_server_only(name)) else {
-            return Err(format!("{name} attribute can't be set in SearchAttributes"));
+        let value_type = match type_of(name, ctx) {
+            Some(value_type) if !is_server_only(name) => value_type,
+            _ => return Err(format!("{name} attribute can't be set in SearchAttributes")),
         };
         let is_parsed = payload.data.len() <= ctx.limits.search_attribute_bytes_max.max(OVERSIZED_PARSED_BYTES_MAX);
         if is_parsed && !payload_has_type(payload, value_type) {

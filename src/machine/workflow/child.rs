@@ -17,7 +17,7 @@
 //! | The child closes before the parent records its start | The parent records the start, then the close |
 //! | The parent closes in the step that initiates the child | `StartChild` is never sent |
 //! | The parent closes while `StartChild` is in flight | The parent close policy applies; an abandoned child runs |
-//! | The parent closes while `StartChild` is blocked | It is withdrawn, unless abandoned or inherited by a reset run |
+//! | The parent closes while `StartChild` is blocked | It is aborted, unless abandoned or inherited by a reset run |
 //! | The parent is closed or deleted when the child closes | `ChildClosed` is ignored |
 
 mod after_reset;
@@ -28,6 +28,7 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use bristlecone_proto::Required;
 use bristlecone_proto::entity::{
     ChildClosed, ChildStarted, EntityId, ParentClosed, ParentRecorded, Rejection, RunRef, StartChild, input,
     reply::Kind as ReplyKind,
@@ -107,6 +108,11 @@ fn create(
     request: StartWorkflowExecutionRequest,
     run_id: String,
 ) -> Step {
+    let parent_id = match parent.entity.clone().required("StartChild.parent.entity") {
+        Ok(parent_id) => parent_id,
+        Err(missing) => return draft.reject(missing.into()),
+    };
+
     let initiated = input.attributes.as_ref();
     let inherited = initiated.and_then(|initiated| initiated.time_skipping_state_propagation);
     draft.set_time_offset(time_skipping::inherited_offset(inherited.as_ref()));
@@ -114,7 +120,6 @@ fn create(
     let mut new = start::new_run(&draft, request, run_id.clone(), backoff, false);
     new.attributes.time_skipping_config = initiated.and_then(|initiated| initiated.time_skipping_config.clone());
     new.attributes.time_skipping_state_propagation = inherited;
-    let parent_id = parent.entity.clone().unwrap_or_default();
     new.attributes.parent_workflow_namespace = parent_id.namespace;
     new.attributes.parent_workflow_namespace_id = parent_id.namespace_id;
     new.attributes.parent_workflow_execution = Some(WorkflowExecution {
@@ -309,15 +314,15 @@ pub(crate) fn on_start_reply(
     }
 }
 
-/// Calls [`withdraw_if_orphaned`] for every blocked start.
-pub(crate) fn withdraw_orphans(draft: &mut Draft<'_>) {
+/// Calls [`abort_if_orphaned`] for every blocked start.
+pub(crate) fn abort_orphaned_starts(draft: &mut Draft<'_>) {
     for sequence in Vec::from_iter(outbox::blocked(draft).map(|(sequence, _)| sequence)) {
-        withdraw_if_orphaned(draft, sequence);
+        abort_if_orphaned(draft, sequence);
     }
 }
 
-/// Withdraws a blocked `StartChild` if no open run waits for it, and the parent close policy would end the child.
-pub(crate) fn withdraw_if_orphaned(draft: &mut Draft<'_>, sequence: u64) {
+/// Aborts a blocked `StartChild` if no open run waits for it, and the parent close policy would end the child.
+pub(crate) fn abort_if_orphaned(draft: &mut Draft<'_>, sequence: u64) {
     let Some(send) = draft.entity().sends.get(&sequence) else {
         return;
     };
@@ -331,7 +336,7 @@ pub(crate) fn withdraw_if_orphaned(draft: &mut Draft<'_>, sequence: u64) {
             .as_ref()
             .is_some_and(|child| child.parent_close_policy() == ParentClosePolicy::Abandon);
     if !is_wanted {
-        outbox::withdraw(draft, sequence);
+        outbox::abort(draft, sequence);
     }
 }
 
@@ -455,8 +460,15 @@ pub(crate) fn pending_namespace_id<'a>(draft: &'a Draft<'_>, input: &ChildClosed
 fn current_parent(draft: &Draft<'_>, input: &ChildClosed) -> String {
     let run_id = &input.parent_run_id;
     let id = input.initiated_event_id;
-    let starting =
-        || run_awaiting_start(draft, run_id, id).filter(|_| outbox::start_child_of(draft, run_id, id).is_some());
+    let starting = || {
+        if let Some(successor) = run_awaiting_start(draft, run_id, id)
+            && outbox::start_child_of(draft, run_id, id).is_some()
+        {
+            Some(successor)
+        } else {
+            None
+        }
+    };
     run_with_started_child(draft, id, &input.first_run_id)
         .or_else(starting)
         .unwrap_or_else(|| run_id.clone())
@@ -464,17 +476,16 @@ fn current_parent(draft: &Draft<'_>, input: &ChildClosed) -> String {
 
 /// Returns the current run if it has recorded the start of this child. A first run id identifies exactly one child.
 fn run_with_started_child(draft: &Draft<'_>, initiated_event_id: i64, first_run_id: &str) -> Option<String> {
+    if first_run_id.is_empty() {
+        return None;
+    }
+
     let knows = |run: &&Run| {
         run.children
             .get(&initiated_event_id)
             .is_some_and(|child| child.first_run_id == first_run_id)
     };
-    draft
-        .entity()
-        .current()
-        .filter(|_| !first_run_id.is_empty())
-        .filter(knows)
-        .map(|run| run.id.clone())
+    draft.entity().current().filter(knows).map(|run| run.id.clone())
 }
 
 /// If `run_id` was reset, returns the open run that inherited its pending `StartChild`. Returns `None` if the open

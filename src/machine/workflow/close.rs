@@ -34,7 +34,7 @@ pub(crate) fn close(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) ->
     let event_id = draft.add_event(run_id, event);
     // A reset does this once the new run exists, which may inherit some of the starts.
     if draft.run(run_id).head.reset_run_id.is_empty() {
-        child::withdraw_orphans(draft);
+        child::abort_orphaned_starts(draft);
     }
     notify_parent(draft, run_id, event_id);
     schedule::notify_closed(draft, run_id, event_id);

@@ -26,7 +26,6 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use bristlecone_proto::Message;
 use bristlecone_proto::entity::{EntityId, Rejection};
 use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::command::v1::Command;
@@ -36,6 +35,7 @@ use bristlecone_proto::temporal::api::enums::v1::{CommandType, WorkflowTaskFaile
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes as EventAttributes;
 use bristlecone_proto::temporal::api::protocol::v1::Message as ProtocolMessage;
+use bristlecone_proto::{Message, camel};
 
 use crate::budget::{COMMANDS_MAX, MESSAGES_MAX};
 use crate::context::Limits;
@@ -434,15 +434,4 @@ fn type_name(command_type: CommandType) -> String {
 /// Returns the cause in PascalCase, such as `UnhandledCommand`.
 pub(crate) fn cause_name(cause: Cause) -> String {
     camel(cause.as_str_name().trim_start_matches("WORKFLOW_TASK_FAILED_CAUSE_"))
-}
-
-/// Converts `UPPER_SNAKE` to `UpperSnake`.
-pub fn camel(upper_snake: &str) -> String {
-    let mut text = String::with_capacity(upper_snake.len());
-    for word in upper_snake.split('_') {
-        let mut chars = word.chars();
-        text.extend(chars.next());
-        text.push_str(&chars.as_str().to_ascii_lowercase());
-    }
-    text
 }

@@ -1,4 +1,4 @@
-//! DescribeWorkflowExecution.
+//! Handles `DescribeWorkflowExecution`: reports a run's settings, status and pending work.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -100,9 +100,9 @@ fn info(entity: &EntityId, run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutio
     let execution_time = successor::execution_time(run);
     let close_time = run.head.close_time.as_ref();
     let versioning = run.head.versioning.as_ref();
-    let auto_reset_points = match close_time.filter(|_| !run.head.successor_run_id.is_empty()) {
-        Some(close) => successor::reset_points(run, nanos(close), ctx),
-        None => run.head.auto_reset_points.clone(),
+    let auto_reset_points = match close_time {
+        Some(close) if !run.head.successor_run_id.is_empty() => successor::reset_points(run, nanos(close), ctx),
+        _ => run.head.auto_reset_points.clone(),
     };
     WorkflowExecutionInfo {
         root_execution: run

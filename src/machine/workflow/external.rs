@@ -1,4 +1,4 @@
-//! Signals and cancellation requests that one workflow sends to another.
+//! Signals and cancellation requests between workflows.
 //!
 //! # Contract
 //! ```text

@@ -1,4 +1,5 @@
-//! Applies history events to a run's state. No other module changes state in response to an event.
+//! Applies history events to a run's state, which is called *folding* them. No other module changes state in response
+//! to an event.
 //!
 //! # Contract
 //! During live execution, a [`crate::entity::draft::Draft`] folds each event as it is added. A rebuild folds a stored

@@ -239,7 +239,9 @@ pub(crate) fn for_event(sent: &VersioningOverride) -> Option<VersioningOverride>
 pub(crate) fn for_description(stored: &WorkflowExecutionVersioningInfo) -> WorkflowExecutionVersioningInfo {
     let text = |version: &WorkerDeploymentVersion| legacy_string(Some(version));
     let mut info = stored.clone();
-    if let Some(version) = info.deployment_version.as_ref().filter(|_| info.version.is_empty()) {
+    if info.version.is_empty()
+        && let Some(version) = &info.deployment_version
+    {
         info.version = text(version);
     }
     if let Some(transition) = &mut info.version_transition {
@@ -269,9 +271,9 @@ pub(crate) fn check_override(draft: &Draft<'_>, requested: &VersioningOverride, 
     check_override_fields(requested).map_err(reply::invalid_argument)?;
     let version = of_override(requested);
     let namespace_id = &draft.id().namespace_id;
-    let missing = version.filter(|it| {
+    let missing = version.filter(|version| {
         !ctx.namespaces
-            .version_has_queue(namespace_id, it, TaskKind::Workflow, queue)
+            .version_has_queue(namespace_id, version, TaskKind::Workflow, queue)
     });
     let Some(version) = missing.as_ref().map(version_string) else {
         return Ok(());

@@ -82,11 +82,10 @@ fn not_ready_yet(run: &Run, ctx: &StepContext<'_>) -> Result<Route, Rejection> {
 }
 
 fn direct(draft: &Draft<'_>, run: &Run) -> DirectQuery {
-    let sticky = run
-        .head
-        .sticky
-        .as_ref()
-        .filter(|_| !routing::is_sticky_outdated(draft, run));
+    let sticky = match &run.head.sticky {
+        Some(sticky) if !routing::is_sticky_outdated(draft, run) => Some(sticky),
+        _ => None,
+    };
     DirectQuery {
         workflow_type: run.started.workflow_type.clone(),
         sticky_queue: sticky.map(|sticky| sticky.queue.clone()).unwrap_or_default(),

@@ -6,8 +6,8 @@
 //! events after the reset point, such as signals, are reapplied (`reset/reapply.rs`). If the current run is open, it is
 //! terminated in the same step. Timeouts restart.
 //!
-//! The base run's children keep running. The new run inherits those initiated before the reset point. It does not
-//! know about the others, so starting a child with the workflow id of one that is still open fails.
+//! The base run's children keep running. The new run inherits those initiated before the reset point. It does not know
+//! about later children, so it cannot reuse the workflow id of such a child while that child is open.
 //!
 //! The state machine reads no rows, so the input carries the histories. If a run has advanced since they were read,
 //! the reset is rejected with `ABORTED` and the caller reads them again. If they are too large for one step, the caller
@@ -114,7 +114,7 @@ fn execute(draft: &mut Draft<'_>, request: &ResetWorkflowExecutionRequest, input
         input.staged.as_ref().map_or(&[][..], |staged| &staged.events),
         access,
     )?;
-    child::withdraw_orphans(draft);
+    child::abort_orphaned_starts(draft);
     // The new run may have missed a child's close if the base run was closed, or if no event was reapplied.
     if !was_open || reapply::excludes_everything(request) {
         child::await_children(draft, &new_run_id);

@@ -5,9 +5,10 @@
 //! therefore checked here against the run's state and the queue's current routing.
 //!
 //! A *transition* begins when a run that is not pinned starts a workflow task on another version, or when one of its
-//! activities is about to. It ends when a workflow task completes on that version. In between, the run always has a
-//! workflow task unless it is paused, and none of its activities starts. A soft start carries its transition, which
-//! takes effect when the start is persisted. Starting an activity persists it first.
+//! activities is about to start on another version. It ends when a workflow task completes on that version. In between,
+//! the run always has a workflow task unless it is paused, and none of its activities starts. If a soft start (held
+//! only in memory) begins a transition, the transition takes effect when that start is persisted. Starting an activity
+//! first persists any soft start.
 
 pub(crate) mod inherit;
 
@@ -168,11 +169,13 @@ pub(crate) fn apply_start(run: &mut Run, start: &RoutedStart, limits: &Limits) {
             revision_number: start.revision,
         };
         update(run, |routing| {
-            (routing.notified_target, routing.declined_target) = (Some(notified), None)
+            routing.notified_target = Some(notified);
+            routing.declined_target = None;
         });
     } else if run.head.routing.is_some() && !is_pinned_off_target(run, start) {
         update(run, |routing| {
-            (routing.notified_target, routing.declined_target) = (None, None)
+            routing.notified_target = None;
+            routing.declined_target = None;
         });
     }
     if effective(run).0 != VersioningBehavior::Pinned && own_version(run) != start.worker_version {

@@ -249,6 +249,8 @@ fn callbacks(run: &Run) -> Vec<Callback> {
 /// Returns the worker's version stamp if the run uses build id versioning. The workers of a deployment may send such a
 /// stamp too, but a successor that kept it could never move to unversioned workers.
 fn versioned(run: &Run) -> Option<WorkerVersionStamp> {
-    let stamp = run.head.worker_version.clone().filter(|version| version.use_versioning);
-    stamp.filter(|_| routing::effective(run).0 == VersioningBehavior::Unspecified)
+    if routing::effective(run).0 != VersioningBehavior::Unspecified {
+        return None;
+    }
+    run.head.worker_version.clone().filter(|version| version.use_versioning)
 }

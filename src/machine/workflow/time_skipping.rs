@@ -1,10 +1,10 @@
 //! Time skipping: a run's clock jumps ahead whenever the run only waits for time to pass.
 //!
 //! # Contract
-//! A run's *virtual time* is real time plus an offset, which only transition events change. A run that has skipping
-//! enabled jumps to its next deadline at the end of any step that leaves it idle, and never beyond it. The deadline is
-//! then due, and an ordinary wake handles it. The behavior follows `service/history/workflow/timeskipping.go` in
-//! Temporal's server.
+//! A run's *virtual time* is real time plus an offset, which only time-skipping transition events change. A run that
+//! has skipping enabled jumps to its next deadline at the end of any step that leaves it idle, and never beyond it. The
+//! deadline is then due, and an ordinary wake handles it. The behavior follows
+//! `service/history/workflow/timeskipping.go` in Temporal's server.
 //!
 //! | New run | Offset | Settings | Fast-forward and skip count |
 //! |---|---|---|---|

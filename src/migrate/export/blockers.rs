@@ -1,4 +1,8 @@
-//! Decides which blockers delay an export and which fail it, and describes them.
+//! Decides what an export does about each *blocker*, and describes blockers to the operator.
+//!
+//! A blocker is something in a namespace that Temporal cannot import, such as a running activity. The shards find them,
+//! and the export job and its dry run pass them here. The export waits for a blocker that will end by itself, and fails
+//! otherwise.
 
 use std::time::Duration;
 
@@ -19,7 +23,8 @@ const RUN_TIME_SLOW: Duration = Duration::from_millis(40);
 /// By default, Temporal accepts this many changes of deployments and task queues at once, and then one a second.
 const ROUTING_BURST: usize = 10;
 
-/// How long an export makes calls wait. Temporal's database decides where in this range.
+/// An estimate of how long an export makes client calls wait. The actual time depends on the speed of Temporal's
+/// database.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ExpectedPause {
     /// At Temporal's default rate limit.
@@ -83,13 +88,13 @@ impl Lasting {
         self.0 = brief.map(|blocker| (blocker.clone(), since(blocker))).collect();
     }
 
-    /// Describes those that have existed since `time`, or longer.
+    /// Describes the blockers that have existed since `time` or earlier.
     pub fn describe_since(&self, time: Instant) -> Option<String> {
         let old: Vec<Blocker> = self
             .0
             .iter()
             .filter(|(_, since)| *since <= time)
-            .map(|(it, _)| it.clone())
+            .map(|(blocker, _)| blocker.clone())
             .collect();
         describe(&old, |_| true)
     }
@@ -178,7 +183,7 @@ fn describe(found: &[Blocker], matters: impl Fn(Kind) -> bool) -> Option<String>
     let sentence = |kind: Kind| {
         let of_kind = found.iter().filter(|blocker| blocker.kind() == kind).take(EXAMPLES_MAX);
         let ids: Vec<String> = of_kind
-            .map(|it| format!("{:?}", EntityKind::decode(&it.encoded_id).1))
+            .map(|blocker| format!("{:?}", EntityKind::decode(&blocker.encoded_id).1))
             .collect();
         let (_, problem, remedy) = explain(kind);
         format!("{problem}, for example in {}; {remedy}", ids.join(", "))
@@ -272,7 +277,7 @@ fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
         Kind::WaitingActivityDeadline => (
             Ends::Depends,
             "activities would reach their schedule-to-start, schedule-to-close or run timeout while they are held back",
-            "let the long activities finish first, or export when those are not in use",
+            "let the long activities finish first, or export when no activities with such timeouts are pending",
         ),
         Kind::RunningActivityDeadline => (
             Ends::Depends,

@@ -1,4 +1,5 @@
-//! Makes the checks of an export, without changing anything here or in Temporal.
+//! Runs the checks of an export for `bristlecone migrate export --dry-run`, without changing anything in this cluster
+//! or in Temporal.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -90,7 +91,7 @@ async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Op
     findings.extend(
         notes
             .into_iter()
-            .filter_map(|(subject, it)| Some(ctx.finding(Kind::Note, subject.into(), it?))),
+            .filter_map(|(subject, message)| Some(ctx.finding(Kind::Note, subject.into(), message?))),
     );
     Ok(findings)
 }

@@ -1,4 +1,4 @@
-//! Copies runs with Temporal's `ImportWorkflowExecution`, and reads each one back.
+//! Copies the runs of an export with Temporal's `ImportWorkflowExecution`, and reads each run back to compare it.
 //!
 //! # Contract
 //! The runs of a workflow id are imported one at a time, oldest first, and each gets higher task ids than the one
@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use bristlecone_engine::migration::RUNS_PER_SLOT;
 use bristlecone_engine::routing::EventOrder;
+use bristlecone_proto::Required;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::migration::Options;
 use bristlecone_proto::node::scan_runs::{Cursor, Part};
@@ -135,7 +136,12 @@ impl Export<'_> {
             self.retry(|| self.copy(&run, part)).await?;
             let mut state = self.state.lock();
             state.progress.error.clear();
-            if run.family_timeout != 0 && state.family_timeout.as_ref().is_none_or(|it| run.family_timeout < it.0) {
+            if run.family_timeout != 0
+                && state
+                    .family_timeout
+                    .as_ref()
+                    .is_none_or(|(earliest, _)| run.family_timeout < *earliest)
+            {
                 state.family_timeout = Some((run.family_timeout, run.encoded_id));
             }
             if part == Part::Closed {
@@ -168,12 +174,12 @@ impl Export<'_> {
         let options = namespace
             .migration
             .as_ref()
-            .and_then(|it| it.options)
-            .unwrap_or_default();
+            .and_then(|migration| migration.options)
+            .required("Migration.options")?;
         if part == Part::Closed && !is_kept(run, &namespace, options, self.ctx.clock.wall())? {
             self.note(
                 "closed runs",
-                "are not copied, because Temporal's retention would delete them at once",
+                "are not copied, because Temporal's retention would delete them immediately",
                 1,
             );
             return Ok(());
@@ -189,7 +195,8 @@ impl Export<'_> {
             })
             .await?;
         let exists = latest.is_some() && self.last_task_id(&execution).await?.is_some();
-        let after = Some(latest.unwrap_or(0)).filter(|_| !exists);
+        let after = if exists { None } else { Some(latest.unwrap_or(0)) };
+
         let mut permit = self.large_copies.acquire().await.ok();
         let Some(digests) = self.import(run, &execution, after, &mut permit).await? else {
             return Ok(());
@@ -201,7 +208,7 @@ impl Export<'_> {
         let restarted = run
             .activities
             .iter()
-            .filter(|it| it.attempt > 1 || it.started_time.is_some())
+            .filter(|activity| activity.attempt > 1 || activity.started_time.is_some())
             .count();
         self.note(
             "pending activities",
@@ -232,7 +239,7 @@ impl Export<'_> {
                 .unwrap_or_default()
                 .events
                 .iter()
-                .map(|it| it.task_id)
+                .map(|event| event.task_id)
                 .max()
                 .unwrap_or(0)
         }))
@@ -314,7 +321,8 @@ impl Export<'_> {
         let mut history = History::decode(batch).map_err(corrupt)?;
         for event in &mut history.events {
             self.rename.apply(event);
-            (event.version, event.task_id) = (0, event.task_id.max(after_task_id.saturating_add(event.event_id)));
+            event.version = 0;
+            event.task_id = event.task_id.max(after_task_id.saturating_add(event.event_id));
             if let Some(A::WorkflowExecutionStartedEventAttributes(started)) = &mut event.attributes {
                 started.parent_initiated_event_version = 0;
             }
@@ -382,7 +390,7 @@ impl Export<'_> {
                 return if missing == 0 {
                     Ok(())
                 } else {
-                    differs(format!("Temporal lacks its last {missing} events"))
+                    differs(format!("the copy in Temporal is missing its last {missing} events"))
                 };
             }
             request.next_page_token = page.next_page_token;
@@ -460,16 +468,16 @@ pub(super) fn is_kept(run: &Run, namespace: &record::Namespace, options: Options
     });
     if lasts(run.time, retention) {
         if run.lacks_current_run && !options.allows_earlier_runs {
-            let problem =
-                "a later run of its id was deleted, and Temporal would make this one current for the id reuse policy";
+            let problem = "a later run of its id was deleted, so Temporal would treat this run as the current run when \
+                           it applies the id reuse policy";
             return Err(Error::Permanent(format!(
-                "{problem}; delete it too, or pass --allow-earlier-runs"
+                "{problem}; delete this run too, or pass --allow-earlier-runs"
             )));
         }
         return Ok(true);
     }
     if lasts(run.restored_time, retention) || lasts(run.time, former) {
-        let problem = "it was restored or is in a grace period, but Temporal's retention would delete it at once";
+        let problem = "it was restored or is in a grace period, but Temporal's retention would delete it immediately";
         return Err(Error::Permanent(format!(
             "{problem}; lengthen the retention, or delete the run"
         )));

@@ -1,4 +1,4 @@
-//! Creates a schedule in Temporal, so that the action for each scheduled time runs exactly once.
+//! Recreates an exported schedule in Temporal, in such a way that the action for each scheduled time runs exactly once.
 //!
 //! # Contract
 //! This cluster has handled the scheduled times up to `processed`, and the new schedule handles those after its
@@ -97,9 +97,9 @@ impl Export<'_> {
         let allowed = automatic_starts_max(policy, &state, &schedule::ScheduleInfo::default());
         let mut automatic = 0;
         let mut buffered = head.buffered.clone();
-        buffered.retain(|it| {
-            automatic += usize::from(!it.manual);
-            it.manual || automatic <= allowed
+        buffered.retain(|action| {
+            automatic += usize::from(!action.manual);
+            action.manual || automatic <= allowed
         });
         let deduct = |from: i64, used: usize| {
             if state.limited_actions {
@@ -139,7 +139,9 @@ impl Export<'_> {
             .as_ref()
             .is_some_and(|theirs| is_equivalent(&wanted, theirs))
         {
-            return Err(Error::Permanent("it is different in Temporal".into()));
+            return Err(Error::Permanent(
+                "the schedule that was read back from Temporal differs from the original".into(),
+            ));
         }
         // During a gradual rollout, the kind depends on the id.
         if jitter(definition) > 0 && !state.paused && self.is_chasm(id).await? {
@@ -164,7 +166,8 @@ impl Export<'_> {
                 ScheduleOverlapPolicy::Unspecified
             };
             let may_skip = runs_in_turn && policy != ScheduleOverlapPolicy::BufferAll && missed.len() > 1;
-            let message = "have several delayed times, and their overlap policy can skip a later time while those run";
+            let message = "have several delayed times, and their overlap policy can skip a later time while the \
+                           delayed actions run";
             self.note("schedules", message, usize::from(may_skip));
             for (number, patch) in self
                 .patches(id, &buffered, &missed, for_missed)
@@ -181,8 +184,8 @@ impl Export<'_> {
         while needs_update && is_unfinished(&described) {
             let left = described
                 .schedule
-                .and_then(|it| it.state)
-                .map_or(0, |it| it.remaining_actions);
+                .and_then(|schedule| schedule.state)
+                .map_or(0, |state| state.remaining_actions);
             let state = Some(ScheduleState {
                 remaining_actions: deduct(left, missed.len()),
                 ..state.clone()
@@ -223,7 +226,7 @@ impl Export<'_> {
         let dropped = if state.paused { automatic } else { 0 };
         self.note(
             "buffered actions of paused schedules",
-            "are dropped, because they would run at once",
+            "are dropped, because they would run immediately",
             dropped,
         );
         let message = "are unknown to their schedules in Temporal, so the next action may overlap them";
@@ -236,7 +239,12 @@ impl Export<'_> {
 
     /// Returns the scheduled times after this cluster stopped and before the new schedule was created.
     async fn missed_times(&self, definition: &Schedule, head: &ScheduleHead, created: i64) -> Result<Vec<Timestamp>> {
-        let window = duration_nanos(definition.policies.as_ref().and_then(|it| it.catchup_window.as_ref()));
+        let window = duration_nanos(
+            definition
+                .policies
+                .as_ref()
+                .and_then(|policies| policies.catchup_window.as_ref()),
+        );
         let earliest = created
             .saturating_sub(window.max(MOVE_DELAY_MAX))
             .max(head.update_time.as_ref().map_or(0, nanos));
@@ -260,7 +268,7 @@ impl Export<'_> {
     ) -> Result<Vec<SchedulePatch>> {
         let buffered = buffered
             .iter()
-            .map(|it| (it.nominal_time.unwrap_or_default(), it.overlap_policy));
+            .map(|action| (action.nominal_time.unwrap_or_default(), action.overlap_policy));
         let times = buffered.clone().map(|(time, _)| nanos(&time));
         let in_spec = match times.clone().min().zip(times.max()) {
             Some((first, last)) => {
@@ -371,14 +379,14 @@ fn is_unfinished(described: &api::DescribeScheduleResponse) -> bool {
     described
         .schedule
         .as_ref()
-        .and_then(|it| it.state.as_ref())
+        .and_then(|schedule| schedule.state.as_ref())
         .is_some_and(|state| state.notes == UNFINISHED)
 }
 
 /// Compares the spec, the action and the pause. Other fields may differ, because each server fills in its own defaults.
 fn is_equivalent(ours: &schedule::Schedule, theirs: &schedule::Schedule) -> bool {
-    let compared_fields = |it: &schedule::Schedule| {
-        let start = it.action.clone().and_then(|action| action.action).map(|action| {
+    let compared_fields = |schedule: &schedule::Schedule| {
+        let start = schedule.action.clone().and_then(|action| action.action).map(|action| {
             let schedule::schedule_action::Action::StartWorkflow(start) = action;
             (
                 start.workflow_id,
@@ -387,7 +395,7 @@ fn is_equivalent(ours: &schedule::Schedule, theirs: &schedule::Schedule) -> bool
                 start.input,
             )
         });
-        let mut spec = it.spec.clone().unwrap_or_default();
+        let mut spec = schedule.spec.clone().unwrap_or_default();
         complete_ranges(&mut spec);
         let times = (
             spec.structured_calendar,
@@ -395,7 +403,7 @@ fn is_equivalent(ours: &schedule::Schedule, theirs: &schedule::Schedule) -> bool
             spec.exclude_structured_calendar,
             spec.timezone_name,
         );
-        (start, times, it.state.as_ref().is_some_and(|state| state.paused))
+        (start, times, schedule.state.as_ref().is_some_and(|state| state.paused))
     };
     compared_fields(ours) == compared_fields(theirs)
 }

@@ -1,4 +1,5 @@
-//! Copies a namespace's settings, and the routing and limits of its task queues.
+//! Copies an exported namespace's settings to Temporal, along with its worker deployments and the limits of its task
+//! queues.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,6 +7,7 @@ use std::time::Duration;
 use bristlecone_engine::metadata::deployments::{DeploymentEntry, NamespaceDeployments};
 use bristlecone_machine::retention;
 use bristlecone_proto::Message;
+use bristlecone_proto::Required;
 use bristlecone_proto::grpc::is_transient;
 use bristlecone_proto::migration::Phase;
 use bristlecone_proto::node::TaskKind;
@@ -50,7 +52,7 @@ impl Export<'_> {
         let is_live = namespace
             .migration
             .take()
-            .is_some_and(|it| it.phase() == Phase::ExportCopying);
+            .is_some_and(|migration| migration.phase() == Phase::ExportCopying);
         if self.state.lock().copied_settings.as_ref() == Some(&namespace) {
             return Ok(());
         }
@@ -74,7 +76,7 @@ impl Export<'_> {
     pub(super) async fn copy_routing(&self) -> Result<()> {
         let namespace = self.namespace()?;
         for (id, rule) in &namespace.workflow_rules {
-            let rule = rule.rule.clone().unwrap_or_default();
+            let rule = rule.rule.clone().required("WorkflowRule.rule")?;
             let request = api::CreateWorkflowRuleRequest {
                 namespace: self.target.name(),
                 spec: rule.spec,
@@ -166,10 +168,10 @@ impl Export<'_> {
         let identity = if manager.is_empty() { IDENTITY } else { manager };
         let (in_use, idle): (Vec<_>, Vec<_>) = deployment
             .versions()
-            .partition(|it| matches!(it.info.status(), Current | Ramping | Draining));
+            .partition(|entry| matches!(entry.info.status(), Current | Ramping | Draining));
         // A version drains only if it has been current. Otherwise it would seem safe to stop its workers.
-        let draining = in_use.iter().filter(|it| it.info.status() == Draining);
-        let mut current_in_turn: Vec<String> = draining.map(|it| it.version.build_id.clone()).collect();
+        let draining = in_use.iter().filter(|entry| entry.info.status() == Draining);
+        let mut current_in_turn: Vec<String> = draining.map(|entry| entry.version.build_id.clone()).collect();
         if routing.current_deployment_version.is_some() || !current_in_turn.is_empty() {
             current_in_turn.push(routing.current_deployment_version.unwrap_or_default().build_id);
         }
@@ -203,7 +205,12 @@ impl Export<'_> {
                 .await?;
         }
         for version in in_use {
-            let Some(metadata) = version.info.metadata.clone().filter(|it| !it.entries.is_empty()) else {
+            let Some(metadata) = version
+                .info
+                .metadata
+                .clone()
+                .filter(|metadata| !metadata.entries.is_empty())
+            else {
                 continue;
             };
             let request = api::UpdateWorkerDeploymentVersionMetadataRequest {
@@ -245,15 +252,15 @@ impl Export<'_> {
     async fn update_namespace(&self, namespace: &Namespace) -> Result<()> {
         let mut data = namespace.data.clone();
         data.remove(STAGE_KEY);
-        let binaries = namespace.bad_binaries.iter().map(|(checksum, it)| {
-            let reason = it.reason.clone();
-            let operator = it.operator.clone();
+        let binaries = namespace.bad_binaries.iter().map(|(checksum, binary)| {
+            let reason = binary.reason.clone();
+            let operator = binary.operator.clone();
             (
                 checksum.clone(),
                 BadBinaryInfo {
                     reason,
                     operator,
-                    create_time: it.created,
+                    create_time: binary.created,
                 },
             )
         });

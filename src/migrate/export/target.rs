@@ -1,4 +1,5 @@
-//! The namespace in Temporal that an export fills, and the calls to it.
+//! The *target* of an export: the namespace in Temporal that receives the copy. The admin service checks and creates
+//! the target before the export starts, and the export job makes all of its calls to Temporal through [`Target`].
 
 use std::collections::BTreeMap;
 
@@ -165,7 +166,9 @@ impl Target {
             };
             let described: api::DescribeTaskQueueResponse = self.workflow("DescribeTaskQueue", &request).await?;
             let mut pollers = described.pollers.into_iter();
-            if let Some(poller) = pollers.find(|it| it.last_access_time.is_some_and(|time| nanos(&time) >= since)) {
+            if let Some(poller) =
+                pollers.find(|poller| poller.last_access_time.is_some_and(|time| nanos(&time) >= since))
+            {
                 return Ok(Some(poller.identity));
             }
         }
@@ -218,7 +221,8 @@ impl Target {
         Ok(info.id)
     }
 
-    /// Checks, without a write, that Temporal could take the namespace. Returns the one that it has of that name.
+    /// Checks, without writing, that Temporal could import the namespace. Returns Temporal's existing namespace of that
+    /// name, if there is one.
     pub(super) async fn check(&self) -> Result<Option<NamespaceInfo>> {
         let blocker = source::export_blocker(&self.client).await.map_err(|error| match error {
             source::Error::Call(status) => Error::from(status),
@@ -250,11 +254,11 @@ impl Target {
         let schedules: api::ListSchedulesResponse = self.workflow("ListSchedules", &list).await?;
         if runs.count > 0
             || info.state() == NamespaceState::Deprecated
-            || schedules.schedules.iter().any(|it| it.schedule_id != PROBE_ID)
+            || schedules.schedules.iter().any(|entry| entry.schedule_id != PROBE_ID)
         {
             return Err(Error::Permanent(format!(
-                "namespace {name} in Temporal has workflows or schedules, or is deprecated, and Temporal cannot \
-                 replace those. Pass another --temporal-namespace, or delete it there, and not in this cluster: \
+                "namespace {name} in Temporal has workflows or schedules, or is deprecated, so it cannot receive the \
+                 export. Pass another --temporal-namespace, or delete the namespace in Temporal (not in this cluster): \
                  `temporal operator namespace delete --namespace {name} --address TEMPORAL_HOST:PORT`"
             )));
         }
@@ -276,7 +280,7 @@ impl Target {
         {
             let name = self.name();
             return Err(Error::Permanent(format!(
-                "namespace {name} in Temporal is global; export to a local or new one"
+                "namespace {name} in Temporal is global; use --temporal-namespace to choose a local or new namespace"
             )));
         }
         Ok(described.and_then(|described| described.namespace_info))

@@ -1,14 +1,18 @@
-//! Copies the entities that have a dirty marker.
+//! The *copier*, which keeps the copy of a migrating namespace up to date.
+//!
+//! An entity gets a *dirty marker* when it may have changed in Temporal, for example because the migration proxy
+//! forwarded a write to it. In each *pass*, the copier lists the markers and copies their entities again.
 //!
 //! # Contract
-//! The copier reads an entity's marker before it reads Temporal, and clears the marker only if it has not changed
-//! since. If some runs remain, the marker stays, and names only those.
+//! The copier reads an entity's marker before it reads Temporal, and clears the marker only if the marker has not
+//! changed in the meantime. If some runs could not be copied, the marker stays and names only those runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
 use bristlecone_proto::EntityKind;
+use bristlecone_proto::Required;
 use bristlecone_proto::entity::{AddDirtyMarker, ClearDirtyMarker, EntityId, ImportProgress, Rejection};
 use bristlecone_proto::migration::{Finding, Phase, finding};
 use bristlecone_proto::node::dirty_marker_page::Item;
@@ -110,7 +114,7 @@ impl Session<'_> {
     pub async fn pass(&self, urgency: Urgency) -> Result<Pass> {
         self.deferrals
             .lock()
-            .retain(|_, it| urgency == Urgency::Background && it.until > Instant::now());
+            .retain(|_, deferral| urgency == Urgency::Background && deferral.until > Instant::now());
         let mut pass = Pass::default();
         let mut after = String::new();
         loop {
@@ -157,9 +161,12 @@ impl Session<'_> {
         if let Some(deferral) = self.deferrals.lock().get(&item.encoded_id) {
             return (subject(&entity), deferral.outcome.clone());
         }
-        let outcome = self
-            .copy_and_clear(&entity, item.dirty_marker.unwrap_or_default())
-            .await;
+        let marker = match item.dirty_marker.required("DirtyMarkerPage.Item.dirty_marker") {
+            Ok(marker) => marker,
+            Err(missing) => return (subject(&entity), Err(missing.into())),
+        };
+
+        let outcome = self.copy_and_clear(&entity, marker).await;
         let delay = delay_after(&outcome);
         if !delay.is_zero() && self.deferrals.lock().len() < DEFERRALS_MAX {
             // A run that is not read cannot show progress, so it must not count as stalled.
@@ -343,7 +350,11 @@ impl Copied {
     /// current run if it remains, because another may follow it.
     pub fn remaining(&self, mut named: Vec<String>) -> Vec<String> {
         named.retain(|id| !self.finished_run_ids.contains(id));
-        let unsettled = self.unsettled.iter().filter_map(|it| it.run.as_ref()).map(|(id, _)| id);
+        let unsettled = self
+            .unsettled
+            .iter()
+            .filter_map(|unsettled| unsettled.run.as_ref())
+            .map(|(id, _)| id);
         for id in self.refusals.iter().map(|(id, _)| id).chain(unsettled) {
             if !id.is_empty() && !named.contains(id) {
                 named.push(id.clone());

@@ -1,13 +1,14 @@
-//! Why a step of a migration has failed, and when to try it again.
+//! The error type of the migration job, and the backoff with which the job retries a failed step.
 //!
 //! # Contract
-//! A transient error goes away by itself, so its step is retried soon, and the error is reported only if it lasts. A
-//! permanent error needs the operator, so it is reported at once. Its step is retried too, with growing pauses, because
-//! the operator may fix the cause in Temporal, where the job cannot notice that in any other way.
+//! A transient error goes away by itself, so its step is retried soon, and the error is reported only if it persists. A
+//! permanent error needs the operator, so it is reported immediately. Its step is still retried, with growing pauses:
+//! the operator may fix the cause in Temporal, and retrying is the only way for the job to notice.
 
 use std::time::Duration;
 
 use bristlecone_engine::metadata::jobs::Job;
+use bristlecone_proto::MissingField;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::grpc::is_transient;
 use bristlecone_runtime::retry::{Retries, RetryPolicy};
@@ -96,6 +97,12 @@ impl Backoff {
 impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Self {
         Self::Cluster(rejection)
+    }
+}
+
+impl From<MissingField> for Error {
+    fn from(missing: MissingField) -> Self {
+        Self::Permanent(missing.to_string())
     }
 }
 

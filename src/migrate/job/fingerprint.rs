@@ -1,8 +1,12 @@
-//! Hashes by which an event or a poller at Temporal is matched with the forwarded call that caused it.
+//! *Fingerprints*: hashes that match an event or a poller in Temporal with the forwarded call that caused it.
+//!
+//! The migration proxy remembers the fingerprints of the calls that it forwards. The job computes those of the events
+//! and pollers that it reads from Temporal. If no node knows a fingerprint, the client has called Temporal directly.
 //!
 //! # Contract
-//! A forwarded call has one of the fingerprints of each event that it causes, so it is never reported as direct. An
-//! identity alone would not do: all clients and workers of a process share one, and may move at different times.
+//! A forwarded call shares a fingerprint with each event that it causes, so it is never reported as direct. Comparing
+//! identities would not be enough: all clients and workers of a process share one identity, but may switch to this
+//! cluster's address at different times.
 
 use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::common::v1::Payloads;
@@ -93,12 +97,14 @@ impl Writer<'_> {
         match method {
             "StartWorkflowExecution" => vec![start],
             "SignalWorkflowExecution" => {
-                let it = SignalWorkflowExecutionRequest::decode(request).unwrap_or_default();
-                self.signal(&it.request_id, &it.signal_name, it.input.as_ref()).to_vec()
+                let signal = SignalWorkflowExecutionRequest::decode(request).unwrap_or_default();
+                self.signal(&signal.request_id, &signal.signal_name, signal.input.as_ref())
+                    .to_vec()
             }
             "SignalWithStartWorkflowExecution" => {
-                let it = SignalWithStartWorkflowExecutionRequest::decode(request).unwrap_or_default();
-                let [by_id, by_content] = self.signal(&it.request_id, &it.signal_name, it.signal_input.as_ref());
+                let signal = SignalWithStartWorkflowExecutionRequest::decode(request).unwrap_or_default();
+                let [by_id, by_content] =
+                    self.signal(&signal.request_id, &signal.signal_name, signal.signal_input.as_ref());
                 vec![start, by_id, by_content]
             }
             "UpdateWorkflowExecution" => {
@@ -116,10 +122,10 @@ impl Writer<'_> {
                     .unwrap_or_default()
                     .operations;
                 let of = |operation: Option<Operation>| match operation {
-                    Some(Operation::UpdateWorkflow(it)) => self.update(it.request.as_ref()),
+                    Some(Operation::UpdateWorkflow(update)) => self.update(update.request.as_ref()),
                     _ => start,
                 };
-                operations.into_iter().map(|it| of(it.operation)).collect()
+                operations.into_iter().map(|entry| of(entry.operation)).collect()
             }
             "ResetWorkflowExecution" => vec![Self { identity: "", ..self }.hash(Write::Other, &[])],
             _ if method.starts_with("Respond") => vec![self.task(task)],
@@ -134,18 +140,23 @@ impl Writer<'_> {
         let task = |scheduled_event_id| [self.task(scheduled_event_id), self.task(0)];
         match &event.attributes {
             Some(A::WorkflowExecutionStartedEventAttributes(_)) => [self.hash(Write::Start, &[]); 2],
-            Some(A::WorkflowExecutionSignaledEventAttributes(it)) => {
-                let [by_id, by_content] = self.signal(&it.request_id, &it.signal_name, it.input.as_ref());
+            Some(A::WorkflowExecutionSignaledEventAttributes(signaled)) => {
+                let [by_id, by_content] =
+                    self.signal(&signaled.request_id, &signaled.signal_name, signaled.input.as_ref());
                 // Temporal 1.31 leaves the request id out of the event.
-                [if it.request_id.is_empty() { by_content } else { by_id }; 2]
+                [if signaled.request_id.is_empty() {
+                    by_content
+                } else {
+                    by_id
+                }; 2]
             }
-            Some(A::WorkflowExecutionUpdateAcceptedEventAttributes(it)) => {
-                [self.update(it.accepted_request.as_ref()), self.update(None)]
+            Some(A::WorkflowExecutionUpdateAcceptedEventAttributes(accepted)) => {
+                [self.update(accepted.accepted_request.as_ref()), self.update(None)]
             }
-            Some(A::WorkflowTaskCompletedEventAttributes(it)) => task(it.scheduled_event_id),
-            Some(A::ActivityTaskCompletedEventAttributes(it)) => task(it.scheduled_event_id),
-            Some(A::ActivityTaskFailedEventAttributes(it)) => task(it.scheduled_event_id),
-            Some(A::ActivityTaskCanceledEventAttributes(it)) => task(it.scheduled_event_id),
+            Some(A::WorkflowTaskCompletedEventAttributes(completed)) => task(completed.scheduled_event_id),
+            Some(A::ActivityTaskCompletedEventAttributes(completed)) => task(completed.scheduled_event_id),
+            Some(A::ActivityTaskFailedEventAttributes(failed)) => task(failed.scheduled_event_id),
+            Some(A::ActivityTaskCanceledEventAttributes(canceled)) => task(canceled.scheduled_event_id),
             // Temporal fills in its own identity for a termination that has none.
             Some(A::WorkflowExecutionTerminatedEventAttributes(_)) if self.identity == "frontend-service" => {
                 [self, Self { identity: "", ..self }].map(|writer| writer.hash(Write::Other, &[]))

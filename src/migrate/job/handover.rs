@@ -1,11 +1,15 @@
-//! Records a cutover in Temporal and locks the namespace there, or takes it over from a Temporal that is lost.
+//! The steps of a cutover that record the *handover* in Temporal and lock the namespace there, so that neither Temporal
+//! nor a second cluster runs it afterwards. Also implements `--without-temporal`, for when Temporal is permanently
+//! lost.
 //!
 //! # Contract
-//! The migration's credentials may not allow the record or the lock. That is reported, and does not stop the cutover.
+//! The migration's credentials may not be allowed to write the record or the lock. In that case the operator gets a
+//! note, and the cutover continues.
 
 use std::time::Duration;
 
 use bristlecone_proto::EntityKind;
+use bristlecone_proto::Required;
 use bristlecone_proto::entity::ClearDirtyMarker;
 use bristlecone_proto::migration::{Cutover, Phase};
 use tokio::time::{Instant, timeout_at};
@@ -22,7 +26,7 @@ const RECORD: &str = "the record of the handover";
 const LOCK: &str = "the lock of the namespace in Temporal";
 
 impl Session<'_> {
-    /// Records that a cutover has begun. Fails if another has.
+    /// Records in Temporal that this cluster has begun a cutover. Fails if another cluster's cutover is recorded there.
     pub async fn begin_handover(&self) -> Result<()> {
         let source = self.retry_forever(|| self.refresh()).await;
         self.check_handover(&source)?;
@@ -63,7 +67,7 @@ impl Session<'_> {
                 .await?;
             if source.has(Ability::QueueConfig) {
                 for name in &(&queues | &self.names.recent_queues()) {
-                    self.change_source(|source| async move { source.lock_queue(name).await })
+                    self.change_source(|source| async move { source.lock_queue(&self.ctx.tasks, name).await })
                         .await?;
                 }
             }
@@ -96,7 +100,7 @@ impl Session<'_> {
             for item in page.items {
                 let (kind, business_id) = EntityKind::decode(&item.encoded_id);
                 let entity = self.entity(kind, business_id);
-                let counter = item.dirty_marker.unwrap_or_default().counter;
+                let counter = item.dirty_marker.required("DirtyMarkerPage.Item.dirty_marker")?.counter;
                 self.add_note(
                     &subject(&entity),
                     "its last changes were not copied; check it, and reset it if it is stuck",
@@ -113,8 +117,8 @@ impl Session<'_> {
             }
         }
         let message = format!(
-            "it was made without Temporal, so all that had not been copied is lost. {count} workflows and schedules \
-             were known to be outdated, and the log names each"
+            "it was made without Temporal, so every change that had not been copied is lost. {count} workflows and \
+             schedules were known to be outdated, and the node's log lists them"
         );
         self.add_note("the cutover", &message);
         self.report().await?;
@@ -133,7 +137,10 @@ impl Session<'_> {
             Err(error) if !error.is_transient() => {
                 self.add_note(
                     RECORD,
-                    &format!("it cannot be written ({error}), so a second move would not be refused"),
+                    &format!(
+                        "it cannot be written ({error}), so nothing prevents another cluster from migrating this \
+                         namespace too"
+                    ),
                 );
                 Ok(())
             }

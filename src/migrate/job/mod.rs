@@ -1,10 +1,12 @@
-//! Copies namespaces from Temporal, and cuts them over. `docs/internals/migration.md` explains why that is safe.
+//! The background job that copies namespaces from Temporal and cuts them over. It runs one `Session` for each migrating
+//! namespace. `docs/internals/migration.md` explains why no acknowledged write is lost.
 //!
 //! # Contract
 //! The job runs on the metadata leader, and is idle in a held cluster. All of its progress is in the migration's
 //! record, the copies and their dirty markers, so any of its futures may be dropped at any time.
 //!
-//! The larger steps are boxed. Otherwise each level of nesting has them in its stack frame, and the stack overflows.
+//! The futures of the larger steps are boxed. Otherwise every enclosing future would hold them in its stack frame, and
+//! the stack would overflow.
 
 mod copier;
 mod cutover;
@@ -37,8 +39,8 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::{Options, Phase};
 use bristlecone_proto::record::{Namespace, TemporalEndpoint};
 use bristlecone_proto::reply;
-use bristlecone_runtime::Clock;
 use bristlecone_runtime::retry::RetryPolicy;
+use bristlecone_runtime::{Clock, Tasks};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Semaphore;
@@ -87,6 +89,8 @@ pub struct Context {
     pub dialer: Arc<dyn Dialer>,
     /// The wall clock. It decides what is reported, and never who owns a namespace.
     pub clock: Arc<dyn Clock>,
+    /// Runs the calls to Temporal that must finish even if their step is cancelled.
+    pub tasks: Tasks,
 }
 
 /// What a [`Session`] is set up for. It is replaced when this changes.
@@ -111,13 +115,14 @@ impl LeaderJob for MigrationJob {
         let memory = Semaphore::new(HISTORY_KIB_MAX as usize);
         let mut sessions = FuturesUnordered::new();
         let mut served = BTreeSet::new();
-        // These outlive a session, because the one after the commit locks the task queues that the one before found.
+        // The names outlive a session, because the session after the cutover locks the task queues that the previous
+        // session found.
         let mut names: BTreeMap<String, Names> = BTreeMap::new();
         let mut recording = pin!(ctx.record_outcomes(Self::JOB, |namespace| assignment(namespace).is_some()));
         while !sessions.is_empty() || has_work(&ctx.meta.view()) {
             let find_work = |view: &MetaView| {
                 let mut unserved = view.namespaces().filter(|entry| !served.contains(&entry.record.id));
-                unserved.find_map(|entry| assignment(&entry.record).map(|it| (entry.record.clone(), it)))
+                unserved.find_map(|entry| assignment(&entry.record).map(|assigned| (entry.record.clone(), assigned)))
             };
             tokio::select! {
                 biased;
@@ -222,9 +227,14 @@ fn has_work(view: &MetaView) -> bool {
 
 /// Returns the metadata leader's work on a namespace, if it has any.
 fn assignment(namespace: &Namespace) -> Option<Assignment> {
-    let migration = namespace.migration.as_deref().filter(|_| namespace.deleted.is_none())?;
+    if namespace.deleted.is_some() {
+        return None;
+    }
+
+    let migration = namespace.migration.as_deref()?;
     let phase = migration.phase();
     let has_work = phase.is_importing() || phase == Phase::Watching || migration.has_paused_schedules;
+    // A corrupt record still gets a session, which reports the missing field and can roll back a cutover.
     has_work.then(|| Assignment {
         endpoint: migration.endpoint.clone().unwrap_or_default(),
         options: migration.options.unwrap_or_default(),

@@ -1,4 +1,5 @@
-//! Collects a session's progress, errors and findings, and writes them to the record.
+//! Collects a session's progress, errors and findings, and writes them to the migration's record in the metadata, where
+//! `bristlecone migrate status` reads them.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -78,7 +79,7 @@ impl Progress {
             migration
                 .findings
                 .iter()
-                .filter(|it| it.kind() == kind)
+                .filter(|finding| finding.kind() == kind)
                 .cloned()
                 .collect::<Vec<_>>()
         };
@@ -149,7 +150,13 @@ impl Progress {
             &self.notes,
         ];
         let mut findings: Vec<Finding> = lists.into_iter().flatten().cloned().collect();
-        findings.sort_by_key(|it| (it.kind() == finding::Kind::Note, it.kind, it.time.is_none()));
+        findings.sort_by_key(|finding| {
+            (
+                finding.kind() == finding::Kind::Note,
+                finding.kind,
+                finding.time.is_none(),
+            )
+        });
         findings.truncate(FINDINGS_MAX);
         Report {
             progress: Some(counts),
@@ -159,7 +166,7 @@ impl Progress {
 }
 
 impl Session<'_> {
-    /// Reports every two seconds, and at once after a new permanent error.
+    /// Reports every two seconds, and immediately after a new permanent error.
     pub async fn keep_reporting(&self) -> Infallible {
         let mut next_count = Instant::now();
         loop {
@@ -198,13 +205,14 @@ impl Session<'_> {
             .cutover
             .as_ref()
             .is_some_and(|cutover| cutover.finished.is_none());
-        match lasting_error.filter(|_| is_requested && migration.phase() == Phase::Copying) {
-            Some(error) => {
-                self.change(migration.attempt, Kind::RefuseCutover(shortened(&error)))
-                    .await
-            }
-            None => Ok(()),
+        if is_requested
+            && migration.phase() == Phase::Copying
+            && let Some(error) = lasting_error
+        {
+            self.change(migration.attempt, Kind::RefuseCutover(shortened(&error)))
+                .await?;
         }
+        Ok(())
     }
 
     /// Tells the operator of something that has happened. It replaces an earlier note about the same subject.
@@ -266,7 +274,8 @@ impl Drop for ErrorGuard<'_> {
     }
 }
 
-/// Returns a finding of limited size. Only one about an event has a `time`, so the others stay equal.
+/// Returns a finding of limited size. Only findings about an event have a `time`. The others stay equal from one report
+/// to the next, and so cause no write.
 pub(super) fn new_finding(kind: finding::Kind, subject: &str, message: &str, time: Option<UnixNanos>) -> Finding {
     Finding {
         kind: kind.into(),

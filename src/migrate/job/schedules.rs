@@ -1,16 +1,20 @@
-//! Copies schedules, and pauses them in Temporal for a cutover.
+//! Copies schedules from Temporal. A cutover also pauses them there, so that no action runs on both sides. If the
+//! cutover is rolled back, this module resumes them and backfills the times that they missed.
 //!
 //! # Contract
-//! A schedule's notes record that a cutover paused it, up to which time it had run, and what the notes were. So a pause
-//! and its record are one write, and a schedule that its owner paused is never resumed.
+//! A cutover keeps its bookkeeping in the schedule's notes: that it paused the schedule, the time up to which the
+//! schedule had run, and the original notes. Pausing and recording the pause are therefore one write, and a schedule
+//! that its owner paused is never resumed by mistake.
 //!
-//! A schedule is resumed without its jitter, which comes back after the backfill. Otherwise Temporal's caches would
-//! decide whether it runs an action that is due during the pause, but delayed until after it. A CHASM schedule keeps
-//! its jitter: it never runs such an action, and would skip its next one if the jitter came back.
+//! A schedule is resumed without its jitter, and the jitter is restored after the backfill. Otherwise an action that
+//! was due during the pause, but delayed past it by jitter, might or might not run, depending on Temporal's caches. A
+//! schedule on Temporal's newer CHASM scheduler keeps its jitter: it never runs such an action, and restoring the
+//! jitter would make it skip its next action.
+
+mod missed;
 
 use std::collections::BTreeSet;
 
-use bristlecone_machine::schedule::automatic_starts_max;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::{EntityId, ImportSchedule};
 use bristlecone_proto::migration::Phase;
@@ -22,8 +26,8 @@ use bristlecone_proto::temporal::api::schedule::v1::{
     BackfillRequest, Schedule, ScheduleInfo, SchedulePatch, ScheduleState,
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    DescribeScheduleResponse, ListScheduleMatchingTimesRequest, ListScheduleMatchingTimesResponse,
-    PatchScheduleRequest, PatchScheduleResponse, UpdateScheduleRequest, UpdateScheduleResponse,
+    DescribeScheduleResponse, PatchScheduleRequest, PatchScheduleResponse, UpdateScheduleRequest,
+    UpdateScheduleResponse,
 };
 use bristlecone_proto::time::{NANOS_PER_MS, duration, duration_nanos, nanos, timestamp};
 use bristlecone_runtime::UnixNanos;
@@ -31,6 +35,7 @@ use bytes::Bytes;
 use futures::stream::{self, StreamExt};
 use xxhash_rust::xxh3::xxh3_128;
 
+use self::missed::{first_missed, is_of_spec, last_missed, limit_backfill, matching_times};
 use super::copier::{Copied, URGENT_CONCURRENCY, subject};
 use super::session::Session;
 use super::sweep::Copies;
@@ -53,14 +58,10 @@ const BACKFILLING: &str = "Backfill after a move to Bristlecone (";
 const RESUMED: &str = "Resumed after a move to Bristlecone (";
 /// There are up to four steps, and one is repeated if the schedule takes an action meanwhile.
 const RESUME_STEPS_MAX: usize = 8;
-/// How many of its latest actions a schedule shows.
-const RECENT_ACTIONS: usize = 10;
 /// A workflow that started this shortly before a pause may still run only because of the cutover.
 const JUST_STARTED_NANOS: i64 = 5_000 * NANOS_PER_MS;
 /// How often a resumed schedule is read until it has accounted for all of its times.
 const AUDIT_ATTEMPTS: u32 = 10;
-/// How many times Temporal lists in one response.
-const MATCHING_TIMES_MAX: usize = 1_000;
 /// The most schedules in a namespace. Their ids are held in memory.
 const SCHEDULES_MAX: usize = 200_000;
 
@@ -74,7 +75,7 @@ pub(super) enum Schedules {
 }
 
 impl Session<'_> {
-    /// Returns a selection of schedules. Temporal's listing lags, so it may lack the newest ones.
+    /// Returns a selection of schedules. Temporal's listing lags, so the newest schedules may be missing.
     pub async fn schedules(&self, which: Schedules) -> Result<Vec<EntityId>> {
         let source = self.source().await?;
         let mut theirs = BTreeSet::new();
@@ -118,7 +119,10 @@ impl Session<'_> {
             return Ok(Copied::default());
         };
         source.check_schedule(id, &description).await?;
-        if let Some(pause) = pause_notes(&description, now).filter(|_| self.migration().phase().is_cutting_over()) {
+
+        if self.migration().phase().is_cutting_over()
+            && let Some(pause) = pause_notes(&description, now)
+        {
             self.patch(
                 &source,
                 id,
@@ -134,7 +138,8 @@ impl Session<'_> {
                 _ => return Ok(Copied::unsettled("Temporal has not paused it yet")),
             }
         }
-        // After an earlier cutover, the times until this migration were that cluster's.
+        // If the namespace was cut over before, the cluster that received it was responsible for all times until this
+        // migration began.
         let earliest = if source.is_locked() { self.started() } else { 0 };
         let processed = undo_pause(&mut description).map(|time| time.max(earliest));
         // A CHASM schedule counts the pause as an update, and a schedule skips all times before its last update.
@@ -144,11 +149,12 @@ impl Session<'_> {
                 .map(|time| timestamp(nanos(&time).clamp(0, processed.max(0))));
         }
         // A schedule skips a time that was due before `processed`, even if its jitter delays it until afterwards.
-        let before_delayed = match processed.filter(|_| jitter(&description) > 0) {
-            Some(time) => Some(timestamp(
-                first_missed(&source, id, &description, time).await? - NANOS_PER_MS,
-            )),
-            None => None,
+        let before_delayed = match processed {
+            Some(time) if jitter(&description) > 0 => {
+                let first = first_missed(&source, id, &description, time).await?;
+                Some(timestamp(first - NANOS_PER_MS))
+            }
+            Some(_) | None => None,
         };
         self.mark_started_runs_dirty(&description).await?;
         let cutover_delay = processed.map(|time| CutoverDelay {
@@ -182,16 +188,16 @@ impl Session<'_> {
     /// Resumes the schedules that a cutover paused, and records that.
     pub async fn resume_schedules(&self, attempt: u64) -> Result<()> {
         let source = self.refresh().await?;
-        // If another cluster has begun a cutover since, they must stay paused for that one.
+        // If another cluster has begun a cutover in the meantime, it needs the schedules to stay paused.
         if self.check_handover(&source).is_ok() {
-            // In a locked namespace, a schedule would retry its first start for ever.
+            // In a locked namespace, a schedule would retry its first start forever.
             let schedules = if source.is_locked() {
                 Vec::new()
             } else {
                 self.schedules(Schedules::All).await?
             };
             let resumptions = stream::iter(schedules).map(|entity| self.resume_schedule(entity));
-            // One that fails must not keep the others paused.
+            // A schedule that fails to resume must not keep the others paused.
             let first_error = |first: Result<()>, next| std::future::ready(first.and(next));
             resumptions
                 .buffer_unordered(URGENT_CONCURRENCY)
@@ -226,11 +232,11 @@ impl Session<'_> {
                 removed_jitter = if uses_update { jitter(&description) } else { 0 };
                 // Only the resumed schedule shows where the missed times end.
                 let first = first_missed(&source, id, &description, processed).await?;
-                before = description
-                    .info
-                    .clone()
-                    .filter(|_| !state.limited_actions)
-                    .map(|info| (first, info));
+                before = if state.limited_actions {
+                    None
+                } else {
+                    description.info.clone().map(|info| (first, info))
+                };
                 let times = [first, self.ctx.clock.wall()];
                 let unpause = notes(RESUMING, times, removed_jitter, &state_of(&unpaused).notes);
                 if uses_update {
@@ -254,12 +260,10 @@ impl Session<'_> {
                 let missed = [first, last_missed(&description, first, resumed)];
                 if !state.limited_actions {
                     let mut patch = backfill(missed, jitter, former);
-                    for request in patch
-                        .backfill_request
-                        .iter_mut()
-                        .filter(|_| runs_in_turn(&description, first))
-                    {
-                        request.set_overlap_policy(ScheduleOverlapPolicy::BufferAll);
+                    if runs_in_turn(&description, first) {
+                        for request in &mut patch.backfill_request {
+                            request.set_overlap_policy(ScheduleOverlapPolicy::BufferAll);
+                        }
                     }
                     self.patch(&source, id, &description, patch).await?;
                     continue;
@@ -359,8 +363,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Marks the runs that a schedule has started recently, or that are running, as dirty, unless they have been
-    /// copied. Listings may lack them.
+    /// Marks a schedule's recent and running runs as dirty, unless they have been copied. They may not be in Temporal's
+    /// listings yet.
     async fn mark_started_runs_dirty(&self, description: &DescribeScheduleResponse) -> Result<()> {
         let mut info = description.info.clone().unwrap_or_default();
         let since = self.listed_before().max(self.closed_since());
@@ -376,7 +380,7 @@ impl Session<'_> {
             let known = self
                 .inspect(&self.entity(EntityKind::Workflow, &run.workflow_id), &run.run_id)
                 .await?;
-            // A deleted run must not be marked for ever, if its closed successor marks the schedule in turn.
+            // A deleted run must not be marked forever, if its closed successor marks the schedule in turn.
             if !known.exists && self.source().await?.describe(run.clone()).await?.is_some() {
                 missing.push(Relative {
                     workflow_id: run.workflow_id,
@@ -416,14 +420,13 @@ fn runs_in_turn(description: &DescribeScheduleResponse, paused: UnixNanos) -> bo
     let policy = description
         .schedule
         .as_ref()
-        .and_then(|it| it.policies)
+        .and_then(|schedule| schedule.policies)
         .unwrap_or_default()
         .overlap_policy();
-    let Some(info) = description
-        .info
-        .as_ref()
-        .filter(|_| policy != ScheduleOverlapPolicy::AllowAll)
-    else {
+    if policy == ScheduleOverlapPolicy::AllowAll {
+        return false;
+    }
+    let Some(info) = &description.info else {
         return false;
     };
     let has_just_started = info.overlap_skipped == 0 && last_action(description) >= paused - JUST_STARTED_NANOS;
@@ -435,8 +438,8 @@ async fn check_times(source: &Source, id: &str, first: UnixNanos, before: &Sched
     let Some(now) = source
         .read_schedule(id)
         .await?
-        .filter(|it| !state_of(it).paused)
-        .and_then(|it| it.info)
+        .filter(|description| !state_of(description).paused)
+        .and_then(|description| description.info)
     else {
         return Ok(());
     };
@@ -452,7 +455,7 @@ async fn check_times(source: &Source, id: &str, first: UnixNanos, before: &Sched
     match lost_times(due, before, &now) {
         0 => Ok(()),
         lost => Err(Error::Transient(format!(
-            "{lost} of its {due} times since {} have not run; backfill those",
+            "{lost} of its {due} times since {} have not run; backfill the missing times",
             timestamp(first)
         ))),
     }
@@ -467,11 +470,11 @@ fn lost_times(due: usize, before: &ScheduleInfo, after: &ScheduleInfo) -> usize 
 /// If a cutover has paused a schedule with this state, restores the former state. Returns the time up to which it had
 /// run, and whether it had buffered actions.
 fn undo_cutover_pause(state: &mut ScheduleState) -> Option<(UnixNanos, bool)> {
-    let (record, former) = state
-        .notes
-        .strip_prefix(PAUSED)
-        .filter(|_| state.paused)?
-        .split_once("):")?;
+    if !state.paused {
+        return None;
+    }
+
+    let (record, former) = state.notes.strip_prefix(PAUSED)?.split_once("):")?;
     let had_buffer = record.ends_with(BUFFERED);
     let processed = record
         .trim_end_matches(BUFFERED)
@@ -487,7 +490,11 @@ fn undo_cutover_pause(state: &mut ScheduleState) -> Option<(UnixNanos, bool)> {
 /// Temporal would delete such a schedule when it is resumed.
 fn pause_notes(description: &DescribeScheduleResponse, now: UnixNanos) -> Option<String> {
     let state = state_of(description);
-    let info = description.info.as_ref().filter(|_| !state.paused)?;
+    if state.paused {
+        return None;
+    }
+
+    let info = description.info.as_ref()?;
     // The next time is by Temporal's clock, so a clock here that is ahead skips none.
     let processed_ms = now.min(nanos(info.future_action_times.first()?) - NANOS_PER_MS) / NANOS_PER_MS;
     let buffered = if info.buffer_size > 0 { BUFFERED } else { "" };
@@ -503,79 +510,6 @@ fn undo_pause(description: &mut DescribeScheduleResponse) -> Option<UnixNanos> {
     Some(if has_dropped && last > 0 { last } else { processed })
 }
 
-/// Returns the start of the range of times that a paused schedule has missed, if it had run up to `processed`. The
-/// range starts after its last action, and before the next scheduled time without jitter.
-async fn first_missed(
-    source: &Source,
-    schedule_id: &str,
-    description: &DescribeScheduleResponse,
-    processed: UnixNanos,
-) -> Result<UnixNanos> {
-    let info = description.info.clone().unwrap_or_default();
-    // A triggered action has no scheduled time, and a backfill can run times in the future.
-    let taken = info.recent_actions.iter().filter_map(|action| {
-        let due = nanos(action.schedule_time.as_ref()?);
-        let started = nanos(action.actual_time.as_ref()?);
-        (due <= started).then_some(due)
-    });
-    let taken: BTreeSet<UnixNanos> = taken.collect();
-    let earliest = processed
-        .saturating_sub(jitter(description))
-        .max(info.create_time.as_ref().map_or(0, nanos));
-    let latest = taken.last().map_or(processed, |last| processed.max(*last));
-    // An earlier rollback has backfilled its times without their jitter, so the listing below lacks them.
-    let mut first = earliest.max(
-        taken
-            .range(..=processed)
-            .rfind(|time| is_of_spec(**time))
-            .copied()
-            .unwrap_or(0),
-    );
-    while first < latest {
-        let times = matching_times(source, schedule_id, first, latest).await?;
-        match times
-            .into_iter()
-            .rfind(|time| *time <= processed || taken.contains(time))
-        {
-            Some(time) if time > first => first = time,
-            _ => break,
-        }
-    }
-    Ok(first + NANOS_PER_MS)
-}
-
-/// Returns the end of the range of times that a schedule has missed, from `first` until it was `resumed`.
-fn last_missed(description: &DescribeScheduleResponse, first: UnixNanos, resumed: UnixNanos) -> UnixNanos {
-    let info = description.info.clone().unwrap_or_default();
-    let recent = info
-        .recent_actions
-        .iter()
-        .filter_map(|action| action.schedule_time.as_ref().map(nanos));
-    let is_regular = |time: UnixNanos| is_of_spec(time) || (jitter(description) > 0 && time > resumed);
-    let since: Vec<UnixNanos> = recent.filter(|time| *time >= first && is_regular(*time)).collect();
-    let next = since
-        .iter()
-        .copied()
-        .chain(info.future_action_times.first().map(nanos))
-        .min();
-    let last = next
-        .filter(|_| since.len() < RECENT_ACTIONS)
-        .map_or(resumed, |next| next - NANOS_PER_MS);
-    // An action that waits, as for Temporal's rate limit, is neither recent nor in the future. But the schedule takes
-    // all times after the update that resumed it.
-    let updated = info
-        .update_time
-        .as_ref()
-        .map(nanos)
-        .filter(|time| *time >= resumed && jitter(description) == 0);
-    updated.map_or(last, |updated| updated.min(last))
-}
-
-/// Returns whether a time can come from a spec. Without jitter those are whole seconds, unlike the times of triggers.
-fn is_of_spec(time: UnixNanos) -> bool {
-    time % (1_000 * NANOS_PER_MS) == 0
-}
-
 fn jitter(description: &DescribeScheduleResponse) -> i64 {
     duration_nanos(
         description
@@ -583,46 +517,6 @@ fn jitter(description: &DescribeScheduleResponse) -> i64 {
             .as_ref()
             .and_then(|schedule| schedule.spec.as_ref()?.jitter.as_ref()),
     )
-}
-
-/// Returns how many runs a backfill of a range may start within the schedule's remaining actions, and where it must end
-/// for that.
-async fn limit_backfill(
-    source: &Source,
-    schedule_id: &str,
-    description: &DescribeScheduleResponse,
-    [first, last]: [UnixNanos; 2],
-) -> Result<(usize, UnixNanos)> {
-    let policy = description
-        .schedule
-        .as_ref()
-        .and_then(|it| it.policies)
-        .unwrap_or_default()
-        .overlap_policy();
-    let info = description.info.clone().unwrap_or_default();
-    let count = automatic_starts_max(policy, &state_of(description), &info).min(MATCHING_TIMES_MAX - 1);
-    if first > last || count == 0 {
-        return Ok((0, first - NANOS_PER_MS));
-    }
-    let times = matching_times(source, schedule_id, first - NANOS_PER_MS, last).await?;
-    // The jitter may come back before the backfill ends, and then delays a time until just before the next.
-    Ok((
-        count.min(times.len()),
-        times.get(count).map_or(last, |next| next - NANOS_PER_MS),
-    ))
-}
-
-/// Returns the first [`MATCHING_TIMES_MAX`] times, with their jitter, that are due after `after` and happen by `last`.
-async fn matching_times(source: &Source, id: &str, after: UnixNanos, last: UnixNanos) -> Result<Vec<UnixNanos>> {
-    let request = ListScheduleMatchingTimesRequest {
-        namespace: source.client().namespace().to_owned(),
-        schedule_id: id.to_owned(),
-        start_time: Some(timestamp(after)),
-        end_time: Some(timestamp(last)),
-    };
-    let times: ListScheduleMatchingTimesResponse =
-        source.client().workflow("ListScheduleMatchingTimes", &request).await?;
-    Ok(times.start_time.iter().map(nanos).collect())
 }
 
 /// Returns the patch that backfills a range, which may be empty, and restores the `former` notes if that is all.

@@ -1,4 +1,5 @@
-//! One leader's work on one namespace: which step comes next, and what the steps share.
+//! A [`Session`] is one metadata leader's work on one migrating namespace. This module holds the state that all steps
+//! share, and chooses the next step from the migration's phase. The neighboring modules implement the steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -6,6 +7,7 @@ use std::sync::Arc;
 
 use bristlecone_engine::metadata::migration::copy_settings;
 use bristlecone_proto::EntityKind;
+use bristlecone_proto::Required;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::migration::{Migration, Phase};
 use bristlecone_proto::node::migration_change::Kind;
@@ -121,6 +123,7 @@ impl<'a> Session<'a> {
             Step::RollBack => self.roll_back(&migration, failure.clone()).await,
             Step::ResumeSchedules => self.resume_schedules(migration.attempt).await,
             Step::CopyAndCutOver => {
+                check_required_fields(&migration)?;
                 let compared = tokio::select! {
                     biased;
                     never = Box::pin(self.keep_copying()) => match never {},
@@ -189,7 +192,9 @@ impl<'a> Session<'a> {
                 } else {
                     Api::Admin
                 };
-                Source::open(self.connect()?, api, self.names.clone()).await?
+                // Temporal may have been upgraded since the migration began. That must not prevent a rollback, so it
+                // only blocks the cutover: every sweep reports the findings of `Source::check`.
+                Source::open_even_if_unsupported(self.connect()?, api, self.names.clone()).await?
             }
         };
         if source.namespace_id() != self.id {
@@ -242,6 +247,14 @@ impl<'a> Session<'a> {
     }
 }
 
+/// Fails if the record is corrupt, so that nothing is copied or cut over with made-up options.
+fn check_required_fields(migration: &Migration) -> Result<()> {
+    migration.endpoint.as_ref().required("Migration.endpoint")?;
+    migration.options.required("Migration.options")?;
+    migration.started.required("Migration.started")?;
+    Ok(())
+}
+
 /// Chooses the next step. A cutover runs within one step, so one that the record shows between steps was interrupted.
 fn next_step(migration: &Migration) -> Step {
     match migration.phase() {
@@ -257,6 +270,24 @@ fn next_step(migration: &Migration) -> Step {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_record_without_options_is_a_permanent_error() {
+        let mut migration = Migration {
+            endpoint: Some(Default::default()),
+            started: Some(Default::default()),
+            ..Migration::default()
+        };
+        let error = check_required_fields(&migration).unwrap_err();
+        assert!(!error.is_transient());
+        assert_eq!(
+            error.to_string(),
+            "corrupt record: the required field Migration.options is missing"
+        );
+
+        migration.options = Some(Default::default());
+        assert!(check_required_fields(&migration).is_ok());
+    }
 
     #[test]
     fn an_interrupted_cutover_is_rolled_back_and_its_schedules_are_resumed_before_anything_else() {

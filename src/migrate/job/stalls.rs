@@ -1,8 +1,11 @@
-//! Tells a workflow that is unsettled because it is busy from one that Temporal makes no progress on.
+//! Detects *stalled* workflows for the copier.
+//!
+//! A workflow is *unsettled* while Temporal has work in flight for it that cannot be copied, such as an undelivered
+//! signal. That is normal for a busy workflow. It is stalled if Temporal makes no progress on that work.
 //!
 //! # Contract
-//! A cutover cannot commit while a workflow is unsettled. A busy one settles once writes wait, but a stalled one would
-//! make them wait in vain. So it must be found before.
+//! A cutover cannot commit while a workflow is unsettled. A busy workflow settles once the cutover pauses writes, but a
+//! stalled workflow does not. Stalls must therefore be found before the cutover makes clients wait.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +32,7 @@ impl Stalls {
             self.0
                 .get(subject)
                 .filter(|(known, _)| known == state)
-                .map_or(now, |it| it.1)
+                .map_or(now, |(_, since)| *since)
         };
         let tracked = unsettled.iter().filter(|(_, state)| state.run.is_some());
         self.0 = tracked
@@ -61,7 +64,7 @@ mod tests {
                 subject.to_owned(),
                 Unsettled {
                     reason: "why".into(),
-                    run: version.map(|it| ("run".into(), it)),
+                    run: version.map(|version| ("run".into(), version)),
                 },
             )
         };

@@ -1,4 +1,5 @@
-//! Begins a migration, on the node that the operator called.
+//! Starts a migration for `bristlecone migrate start`: checks Temporal, and creates the held namespace that will
+//! receive the copy. This runs on the node that the operator called. The metadata leader's job does the rest.
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::{Migration, Options, Phase, StartMigrationRequest};
@@ -46,6 +47,7 @@ impl Context {
             {
                 return Err(reply::failed_precondition(summary(known)));
             }
+
             let endpoint = request.source.clone().unwrap_or_default();
             let connection = self
                 .dialer
@@ -69,20 +71,20 @@ impl Context {
             if source.namespace().name != request.namespace {
                 return Err(unreadable("it describes a namespace with another name".into()));
             }
+
             let handed_over = source.check_handover(&self.meta.view().cluster.cluster_id);
             // If this cluster serves the namespace, beginning fails with a better message, and the record must stay.
             let is_served = local
                 .as_ref()
-                .is_some_and(|it| it.id == source.namespace_id() && !it.migration_phase().is_held());
+                .is_some_and(|local| local.id == source.namespace_id() && !local.migration_phase().is_held());
             let is_restored = local
                 .as_ref()
-                .is_some_and(|it| it.migration_phase() == Phase::Suspended);
-            let refusal = handed_over
-                .clone()
-                .filter(|_| !(request.ignore_handover || is_restored || is_served));
-            if let Some(finding) = source.check_server().into_iter().chain(refusal).next() {
-                return Err(unreadable(source::Error::Refused(finding).to_string()));
+                .is_some_and(|local| local.migration_phase() == Phase::Suspended);
+            let may_override_handover = request.ignore_handover || is_restored || is_served;
+            if !may_override_handover && let Some(finding) = &handed_over {
+                return Err(unreadable(source::Error::Refused(finding.clone()).to_string()));
             }
+
             let running = local
                 .as_ref()
                 .filter(|local| local.migration_phase().is_importing() || is_restored);
@@ -100,6 +102,7 @@ impl Context {
                 created: Some(timestamp(self.clock.wall())),
                 ..source.namespace().clone()
             };
+
             let replaces = match local.filter(|local| local.id != namespace.id) {
                 Some(local) => self.delete_if_empty(local, deadline).await?,
                 None => String::new(),
@@ -127,8 +130,9 @@ impl Context {
         let name = namespace.name.clone();
         let in_use = || {
             reply::failed_precondition(format!(
-                "namespace {name} exists in this cluster and is not empty; delete it here, and not in Temporal: \
-                 `temporal operator namespace delete --namespace {name} --address THIS_CLUSTER:PORT`"
+                "namespace {name} exists in this cluster and is not empty; to replace it, delete it in this cluster \
+                 (not in Temporal): `temporal operator namespace delete --namespace {name} --address \
+                 THIS_CLUSTER:PORT`"
             ))
         };
         if namespace.migration_phase().is_held() {
@@ -140,7 +144,7 @@ impl Context {
             };
             return Err(reply::failed_precondition(format!(
                 "namespace {name} belongs to another migration or export; point its clients and workers at Temporal, \
-                 and end that with {first}`bristlecone migrate abort --stop-forwarding`"
+                 and end the earlier one with {first}`bristlecone migrate abort --stop-forwarding`"
             )));
         }
         if !self.is_empty(&id, deadline).await? {
@@ -193,9 +197,7 @@ fn options(request: &StartMigrationRequest, known: Option<Options>, now: i64) ->
     });
     let closed_since = match request.closed_within.as_ref().map(|time| duration_nanos(Some(time))) {
         Some(..0) => {
-            return Err(reply::invalid_argument(
-                "the time within which runs have closed must not be negative",
-            ));
+            return Err(reply::invalid_argument("--closed-within must not be negative"));
         }
         Some(within) => now.saturating_sub(within).max(0),
         None => known.closed_since,

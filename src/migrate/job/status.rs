@@ -1,4 +1,5 @@
-//! What operators are told about a migration: its summary, its warnings and its gauges.
+//! Describes migrations and exports to operators: the summary in `bristlecone migrate status`, the warnings in the
+//! cluster's status, and the metrics.
 
 use bristlecone_base::prometheus::SampledGauges;
 use bristlecone_engine::metadata::MetaView;
@@ -25,7 +26,13 @@ pub fn summary(migration: &Migration) -> String {
     let remote = |next: &str| format!("Temporal at {address} owns the namespace. {next}");
     let local = |next: &str| format!("This cluster owns the namespace. {next}");
     match migration.phase() {
-        Phase::Copying if is_requested && migration.findings.iter().any(|it| it.kind() == Kind::DirectWorker) => {
+        Phase::Copying
+            if is_requested
+                && migration
+                    .findings
+                    .iter()
+                    .any(|finding| finding.kind() == Kind::DirectWorker) =>
+        {
             remote("A cutover was requested, and waits up to 70s to see whether the direct workers have stopped.")
         }
         Phase::Copying if is_requested => remote("A cutover was requested, and begins after a full comparison."),
@@ -78,7 +85,8 @@ pub fn warnings(view: &MetaView, now: UnixNanos) -> Vec<String> {
     let namespaces = view.namespaces().filter(|entry| !entry.is_deleted());
     let warnings = namespaces.filter_map(|entry| {
         let migration = entry.record.migration.as_deref()?;
-        let late_write = || late_write(migration, now).map(|it| format!("{} {}", it.subject, it.message));
+        let late_write =
+            || late_write(migration, now).map(|finding| format!("{} {}", finding.subject, finding.message));
         let problem = blocker(migration).or_else(late_write)?;
         Some(format!("migration of namespace {}: {problem}", entry.record.name))
     });
@@ -136,10 +144,9 @@ fn blocker(migration: &Migration) -> Option<String> {
 fn late_write(migration: &Migration, now: UnixNanos) -> Option<&Finding> {
     let is_local = matches!(migration.phase(), Phase::Watching | Phase::Completed);
     let since = now.saturating_sub(LATE_WRITE_NANOS);
-    migration
-        .findings
-        .iter()
-        .find(|it| is_local && matches!(it.kind(), Kind::DirectWriter | Kind::DirectWorker) && time_of(it) > since)
+    migration.findings.iter().find(|finding| {
+        is_local && matches!(finding.kind(), Kind::DirectWriter | Kind::DirectWorker) && time_of(finding) > since
+    })
 }
 
 #[cfg(test)]

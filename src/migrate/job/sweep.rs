@@ -1,12 +1,12 @@
-//! Sweeps: the first copy of everything, and later comparisons that find the changes that did not pass through the
-//! migration proxy.
+//! *Sweeps*, which go through Temporal's listings of a migrating namespace. The first sweep copies everything. Later
+//! sweeps find the changes that have no dirty marker because they did not pass through the migration proxy.
 //!
 //! # Contract
 //! After a sweep, every run that Temporal listed is either copied as of the sweep's start or later, or has a dirty
 //! marker. A sweep retries a step that fails, and marks an entity dirty if it cannot copy it.
 //!
-//! Closed runs are listed in full only once, and afterwards from the beginning of the last listing on. The position is
-//! reported with the progress, so another leader continues there.
+//! Only the first sweep lists all closed runs. Later sweeps list the runs that have closed since the previous listing
+//! began. The position in the listing is saved with the progress, so that a new leader can continue from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -170,7 +170,8 @@ impl Session<'_> {
 
     /// Finishes the listing of closed runs that was interrupted, if any, and then makes one for this sweep.
     async fn copy_closed(&self, began: UnixNanos, expect: Expect) {
-        let (saved, closed_since) = (self.progress.lock().counts.import_position.clone(), self.closed_since());
+        let saved = self.progress.lock().counts.import_position.clone();
+        let closed_since = self.closed_since();
         let mut position = saved
             .filter(|saved| saved.closed_since == closed_since)
             .unwrap_or(ImportPosition {
@@ -202,8 +203,8 @@ impl Session<'_> {
         }
     }
 
-    /// Copies the listed runs that the copy lacks, or has as open although they are closed. Skips those whose run ids
-    /// have their hashes in `compared`.
+    /// Copies the listed runs that have no copy yet, or that have closed since they were copied. Skips the runs whose
+    /// hashed ids are in `compared`.
     pub async fn copy_listed(&self, listing: Listing, compared: BTreeSet<u128>, expect: Expect) {
         let mut token = Some(Bytes::new());
         while let Some(position) = token {
@@ -279,28 +280,28 @@ impl Session<'_> {
                 .map(|queue| queue.key.name)
                 .collect::<Vec<_>>()
             {
-                source.unlock_queue(&name).await?;
+                source.unlock_queue(&self.ctx.tasks, &name).await?;
             }
         }
         let mut checked = unusable_endpoints(&self.ctx.meta.view(), &self.id, self.names.endpoints());
         if self.closed_since() > 0 {
             let since = timestamp(self.closed_since());
             let message =
-                format!("those from before {since} stay in Temporal, so their workflow ids count as unused here");
+                format!("runs that closed before {since} stay in Temporal, so their workflow ids count as unused here");
             checked.push(new_finding(finding::Kind::Note, "closed runs", &message, None));
         }
-        for it in source
+        for found in source
             .check()
             .await?
             .into_iter()
             .chain(source.check_handover(&self.cluster_id()))
         {
-            let kind = if it.is_blocking {
+            let kind = if found.is_blocking {
                 finding::Kind::Refused
             } else {
                 finding::Kind::Note
             };
-            checked.push(new_finding(kind, &it.subject, &message_of(&it), None));
+            checked.push(new_finding(kind, &found.subject, &message_of(&found), None));
         }
         checked.sort_by_key(|finding| finding.kind);
         checked.truncate(LIST_MAX);
@@ -352,7 +353,11 @@ impl Session<'_> {
             .list(&self.id, &filter(which)?, PAGE_SIZE, after, call_deadline())
             .await?;
         let has_more = page.is_truncated || page.rows.len() >= PAGE_SIZE as usize;
-        let next = page.rows.last().map(|row| row.sort_key.clone()).filter(|_| has_more);
+        let next = if has_more {
+            page.rows.last().map(|row| row.sort_key.clone())
+        } else {
+            None
+        };
         Ok((page.rows.into_iter().filter_map(|row| row.visibility).collect(), next))
     }
 }
@@ -363,9 +368,10 @@ fn unusable_endpoints(view: &MetaView, namespace_id: &str, names: Vec<String>) -
         let message = match endpoints::find(view, &name) {
             Some(endpoint) if endpoints::allows(view, &endpoint.id, namespace_id) => return None,
             Some(_) => {
-                "workflows have called it, but the namespace may not do so in this cluster; add it to its callers"
+                "workflows have called it, but this cluster does not allow the namespace to call it; add the namespace \
+                 to its callers with `bristlecone auth endpoint set`"
             }
-            None => "workflows have called it, but this cluster lacks it; create it here",
+            None => "workflows have called it, but it does not exist in this cluster; create it here",
         };
         Some(new_finding(
             finding::Kind::Refused,

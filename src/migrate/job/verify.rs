@@ -1,8 +1,10 @@
-//! Compares every run with its copy, and marks it dirty if they differ.
+//! The verification behind `bristlecone migrate verify`. It compares every run in Temporal with its copy, and marks the
+//! run dirty if they differ, so that it is copied again.
 //!
 //! # Contract
-//! A verification must not repeat the copier's mistakes. So it lists all of Temporal's runs anew, and compares what the
-//! public API shows an application on each side, where the copier reads Temporal's stored state.
+//! A verification must not repeat the copier's mistakes. It therefore makes its own full listing of Temporal's runs.
+//! And while the copier reads Temporal's stored state, the verification compares what the public API shows on each
+//! side.
 
 use std::collections::BTreeSet;
 
@@ -93,7 +95,7 @@ impl Session<'_> {
         self.retry_forever(attempt).await
     }
 
-    /// Returns a verdict if the copy lacks a listed run, and marks it dirty.
+    /// If a listed run has no copy, marks it dirty and returns a verdict.
     async fn find_copy(&self, run: &Listed, swept: i64) -> Result<Option<Verdict>> {
         let entity = self.entity(EntityKind::Workflow, &run.workflow_id);
         let copy = self.inspect(&entity, &run.run_id).await?;
@@ -144,11 +146,13 @@ impl Session<'_> {
                 let original = source.run_of(theirs);
                 let is_current =
                     (copy.transitions, copy.next_event_id) == (original.transitions, original.next_event_id);
-                let event = self
+                difference = self
                     .first_difference(entity, &original, &copy)
                     .await?
                     .map(|id| format!("event {id}"));
-                difference = event.or(in_state.filter(|_| is_current && !copy.is_unsettled).map(str::to_owned));
+                if difference.is_none() && is_current && !copy.is_unsettled {
+                    difference = in_state.map(str::to_owned);
+                }
                 if difference.is_none() && copy.next_event_id == original.next_event_id {
                     return Ok(Verdict::Equal);
                 }
@@ -250,36 +254,38 @@ fn state_difference(
     let [ours, theirs] = [ours, theirs].map(|described| {
         let info = described.workflow_execution_info.as_ref();
         // Without the admin service, a running workflow task hides the events that end activities and children.
-        let is_idle = info.is_some_and(|it| it.close_time.is_none())
+        let is_idle = info.is_some_and(|info| info.close_time.is_none())
             && described
                 .pending_workflow_task
                 .as_ref()
                 .is_none_or(|task| task.started_time.is_none());
-        let activities = described.pending_activities.iter().map(|it| {
-            let details = it
+        let activities = described.pending_activities.iter().map(|activity| {
+            let details = activity
                 .heartbeat_details
                 .iter()
                 .flat_map(|details| &details.payloads)
-                .map(|it| &it.data);
+                .map(|payload| &payload.data);
             (
-                &it.activity_id,
-                it.attempt.max(1),
-                it.paused,
+                &activity.activity_id,
+                activity.attempt.max(1),
+                activity.paused,
                 details.collect::<Vec<_>>(),
             )
         });
         let children = described
             .pending_children
             .iter()
-            .map(|it| (it.initiated_id, &it.run_id));
+            .map(|child| (child.initiated_id, &child.run_id));
         (
-            info.map(|it| it.status),
+            info.map(|info| info.status),
             is_idle,
             activities.collect::<BTreeSet<_>>(),
             children.collect::<BTreeSet<_>>(),
         )
     });
-    let ((status, _, activities, children), (their_status, is_idle, their_activities, their_children)) = (ours, theirs);
+    let (status, _, activities, children) = ours;
+    let (their_status, is_idle, their_activities, their_children) = theirs;
+
     let parts = [
         (status != their_status, "the status"),
         (is_idle && activities != their_activities, "a pending activity"),
@@ -295,7 +301,7 @@ fn comparable(mut event: HistoryEvent) -> HistoryEvent {
     }
     for value in search_attributes(&mut event)
         .into_iter()
-        .flat_map(|it| it.indexed_fields.values_mut())
+        .flat_map(|attributes| attributes.indexed_fields.values_mut())
     {
         value.metadata.remove("type");
     }

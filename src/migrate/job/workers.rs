@@ -1,10 +1,11 @@
-//! Finds the workers that poll Temporal without passing through this cluster.
+//! Finds *direct workers*, which poll Temporal without passing through this cluster. They block a cutover.
 //!
 //! # Contract
-//! Temporal's copies of the open runs stay open after a cutover, so such a worker would run their tasks a second time.
-//! Temporal lists each poller with the time at which its last poll began or ended, and keeps it for minutes after it
-//! has stopped. So a worker is known to run if it polls again, and to have stopped if it is silent for longer than a
-//! poll lasts.
+//! Open runs stay open in Temporal after a cutover, so a direct worker would run their tasks a second time.
+//!
+//! Temporal lists each poller with the time at which its last poll began or ended, and keeps listing it for minutes
+//! after it has stopped. Being listed therefore proves nothing. A worker counts as running if it polls again, and as
+//! stopped once it has been silent for longer than a poll can last.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -84,14 +85,18 @@ fn pollers_since(queues: &[Queue], since: UnixNanos) -> Vec<(Poller<'_>, UnixNan
     for Queue { key, pollers, .. } in queues {
         let namespace_id = &key.namespace_id;
         let kind = TaskQueueType::try_from(key.kind).unwrap_or_default();
-        found.extend(pollers.iter().filter_map(|it| {
-            let time = it.last_access_time.as_ref().map(nanos).filter(|time| *time >= since)?;
+        found.extend(pollers.iter().filter_map(|poller| {
+            let time = poller
+                .last_access_time
+                .as_ref()
+                .map(nanos)
+                .filter(|time| *time >= since)?;
             Some((
                 Poller {
                     namespace_id,
                     queue: &key.name,
                     kind,
-                    identity: &it.identity,
+                    identity: &poller.identity,
                 },
                 time,
             ))

@@ -1,8 +1,9 @@
-//! Copies the runs of one workflow id.
+//! Copies the runs of one workflow id from Temporal into its shard, for the copier and the sweeps.
 //!
 //! # Contract
-//! The runs that an event names are marked dirty before the event is imported, because it is never read again. A run
-//! that cannot move does not keep the others from being copied.
+//! An imported event is never read from Temporal again. Any other runs that the event refers to are therefore marked
+//! dirty before it is imported, so that a crash cannot lose track of them. If one run cannot be migrated, the
+//! workflow's other runs are still copied.
 
 use bristlecone_proto::entity::{EntityId, ImportProgress, Rejection};
 use bristlecone_proto::temporal::api::enums::v1::EventType;
@@ -90,7 +91,8 @@ impl Workflow<'_> {
         Ok(copied)
     }
 
-    /// Adds the closed runs that Temporal lists and the copy lacks to `run_ids`. Returns whether those are all.
+    /// Adds the closed runs that Temporal lists, and that have no copy yet, to `run_ids`. Returns whether it reached
+    /// the end of the listing.
     async fn add_listed_runs(&mut self) -> Result<bool> {
         let mut token = Bytes::new();
         let most = self.run_ids.len() + LISTED_RUNS_MAX;
@@ -159,7 +161,7 @@ impl Workflow<'_> {
         }
     }
 
-    /// Imports the events and the state that the copy of a run lacks. `known` describes that copy.
+    /// Imports the events and the state that are missing from the copy of a run. `known` describes that copy.
     async fn copy_run(&self, run: Run, known: &ImportProgress, current: CurrentRun) -> Result<Copied> {
         self.source.check_run(&run)?;
         let mut reason = self.source.unsettled(&run).await?;
@@ -186,7 +188,7 @@ impl Workflow<'_> {
                 Err(rejection) => {
                     reason = Copied::rejected(&run.subject(), rejection)?
                         .unsettled
-                        .map(|it| it.reason)
+                        .map(|unsettled| unsettled.reason);
                 }
             }
         }
@@ -235,10 +237,8 @@ impl Workflow<'_> {
     async fn mark_parent_and_children_dirty(&self, run: &Run) -> Result<()> {
         let session = self.session;
         // Until a cutover, the copy of a schedule has no results.
-        if let Some(id) = run
-            .schedule_id
-            .as_ref()
-            .filter(|_| session.migration().phase().is_cutting_over())
+        if let Some(id) = &run.schedule_id
+            && session.migration().phase().is_cutting_over()
         {
             session
                 .mark_dirty(&session.entity(EntityKind::Schedule, id), Vec::new())
@@ -252,7 +252,7 @@ impl Workflow<'_> {
         session.mark_runs_dirty(affected).await
     }
 
-    /// Marks the relatives and the schedule of a new copy dirty, because Temporal's listings may lack them.
+    /// Marks the relatives and the schedule of a newly copied run dirty, because Temporal may not list them.
     async fn mark_missing_family_dirty(&self, run: &Run, is_recent: bool) -> Result<()> {
         let session = self.session;
         let mut missing = Vec::new();
@@ -316,7 +316,9 @@ impl Workflow<'_> {
 
     async fn mark_relatives_dirty(&self, mut relatives: Vec<Relative>) -> Result<()> {
         let own_id = self.entity.business_id();
-        relatives.retain(|it| it.workflow_id != own_id || !(it.run_id.is_empty() || self.run_ids.contains(&it.run_id)));
+        relatives.retain(|relative| {
+            relative.workflow_id != own_id || !(relative.run_id.is_empty() || self.run_ids.contains(&relative.run_id))
+        });
         self.session.mark_runs_dirty(relatives).await
     }
 }
@@ -402,7 +404,7 @@ mod tests {
                 },
                 &known,
             )
-            .map(|it| it.run_id)
+            .map(|relative| relative.run_id)
         };
         assert_eq!(affected(true, true, "later").unwrap(), "");
         assert_eq!(affected(false, false, "").unwrap(), "first");

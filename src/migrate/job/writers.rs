@@ -1,4 +1,6 @@
-//! Finds the clients that write to Temporal without passing through this cluster, before and after the cutover.
+//! Finds *direct writers*: clients that write to Temporal without passing through this cluster. Before the cutover, a
+//! recent direct write blocks it. After the cutover, such a write is lost, so the job watches Temporal for a while and
+//! tells the operator.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -95,7 +97,7 @@ impl Session<'_> {
     pub fn add_unconfirmed_heartbeats(&self, run: &Run) {
         for activity in &run.state.activities {
             let [started, time] =
-                [activity.started_time, activity.last_heartbeat_time].map(|it| it.as_ref().map_or(0, nanos));
+                [activity.started_time, activity.last_heartbeat_time].map(|time| time.as_ref().map_or(0, nanos));
             if started > 0 && time > started.max(self.started()) {
                 let writer = Writer {
                     namespace_id: &self.id,
@@ -131,30 +133,35 @@ impl Session<'_> {
         let mut progress = self.progress.lock();
         for writer in writers {
             let is_forwarded = writer.iter().any(|fingerprint| forwarded.contains(fingerprint));
-            let is_direct =
-                |it: &UnconfirmedWrite| it.timing == Timing::AfterCutover || (it.time > known_since && !is_forwarded);
-            let Some(it) = progress.unconfirmed_writes.remove(&writer).filter(is_direct) else {
+            let is_direct = |write: &UnconfirmedWrite| {
+                write.timing == Timing::AfterCutover || (write.time > known_since && !is_forwarded)
+            };
+            let Some(write) = progress.unconfirmed_writes.remove(&writer).filter(is_direct) else {
                 continue;
             };
-            let event = it
+            let event = write
                 .event_type
-                .map_or_else(|| "a heartbeat".into(), |it| format!("{it:?}"));
-            let time = timestamp(it.time);
-            let remedy = it.event_type.filter(|_| is_lost).map_or("", remedy_for_lost);
+                .map_or_else(|| "a heartbeat".into(), |event_type| format!("{event_type:?}"));
+            let time = timestamp(write.time);
+            let remedy = if is_lost {
+                write.event_type.map_or("", remedy_for_lost)
+            } else {
+                ""
+            };
             let message = format!(
                 "wrote to Temporal directly at {time} ({event} in workflow {}){remedy}",
-                it.workflow_id
+                write.workflow_id
             );
-            let subject = if it.identity.is_empty() {
+            let subject = if write.identity.is_empty() {
                 "a client without an identity".into()
             } else {
-                format!("client {}", it.identity)
+                format!("client {}", write.identity)
             };
             progress.writers.push(new_finding(
                 finding::Kind::DirectWriter,
                 &subject,
                 &message,
-                Some(it.time),
+                Some(write.time),
             ));
         }
         progress
@@ -239,7 +246,7 @@ impl Session<'_> {
         }
     }
 
-    /// Looks for writes that this cluster lacks until the watch period ends, and then completes the migration.
+    /// Until the watch period ends, looks for writes that reached only Temporal. Then completes the migration.
     pub async fn watch(&self, migration: &Migration) -> Result<()> {
         let committed = migration.changed.as_ref().map_or(0, nanos);
         let watch = duration_nanos(migration.cutover.as_ref().and_then(|cutover| cutover.watch.as_ref()));
@@ -366,7 +373,7 @@ impl Session<'_> {
     }
 }
 
-/// Returns what to do about an event that Temporal has and this cluster lacks.
+/// Returns what the operator should do about an event that exists only in Temporal.
 fn remedy_for_lost(event: EventType) -> &'static str {
     match event {
         EventType::WorkflowTaskCompleted
@@ -375,7 +382,7 @@ fn remedy_for_lost(event: EventType) -> &'static str {
         | EventType::ActivityTaskCanceled => {
             "; that task may also have run in this cluster, so stop the worker, and check for doubled effects"
         }
-        _ => "; this cluster lacks that write, so repeat it here",
+        _ => "; this cluster did not receive that write, so repeat it here",
     }
 }
 

@@ -1,4 +1,5 @@
-//! Imports a run or a schedule into an entity in memory, to learn whether a cluster would accept it.
+//! A trial import for `bristlecone migrate plan`. It runs the state machine on an entity in memory, to learn whether a
+//! cluster would accept a run or a schedule.
 
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_machine::{Entity, Input, Limits, Namespace, StepContext};

@@ -1,4 +1,5 @@
-//! Finds what cannot move in a namespace as a whole, without reading its runs.
+//! Finds the migration blockers that concern Temporal's server or the namespace as a whole. The plan and every sweep
+//! run these checks. Individual runs and schedules are checked when they are read.
 
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_proto::EntityKind;
@@ -20,14 +21,14 @@ use super::{Result, Source, blocker, if_set, is_denied, unless_unimplemented, wa
 pub(super) const DIVIDED_RUNS: &str = "TemporalNamespaceDivision IS NOT NULL";
 /// The divisions of Temporal's workflows behind schedules and deployments.
 const SYSTEM_DIVISIONS: &str = "('TemporalScheduler', 'TemporalSchedulerSentinel', 'TemporalWorkerDeployment')";
-/// Includes the ids with a reserved prefix. Older releases lack `STARTS_WITH`.
+/// A range that includes all ids with a reserved prefix. Older releases do not support `STARTS_WITH`.
 const SYSTEM_IDS: &str = "WorkflowId BETWEEN 'temporal-sys-a' AND 'temporal-sys-z'";
 /// The most runs of one kind that are named.
 const NAMED_RUNS_MAX: usize = 20;
 
 impl Source {
     /// Returns why the namespace cannot be copied from this Temporal at all.
-    pub fn check_server(&self) -> Vec<SourceFinding> {
+    pub(super) fn server_blockers(&self) -> Vec<SourceFinding> {
         let subject = format!("Temporal {}", self.version);
         let untested = self
             .release()
@@ -43,7 +44,7 @@ impl Source {
             )
         });
         let updates = self.endangers_updates.then(|| {
-            let problem = "updates are on, and in this release the admin service can make a pending one hang";
+            let problem = "updates are on, and in this release the admin service can make a pending update hang";
             let remedy = "pass --public-api, or turn off frontend.enableUpdateWorkflowExecution";
             blocker("experimental-updates", &subject, problem, remedy)
         });
@@ -55,14 +56,14 @@ impl Source {
     /// # Errors
     /// A call failed.
     pub async fn check(&self) -> Result<Vec<SourceFinding>> {
-        let mut findings = [self.check_server(), self.settings.findings.clone()].concat();
+        let mut findings = [self.server_blockers(), self.settings.findings.clone()].concat();
         if !self.has_admin && self.release().refusal().is_none() {
             findings.push(warning(
                 "public-api",
                 "the public API",
-                "it hides the request ids of signals and cancellations, and before 1.28 those of starts, so one that \
-                 is retried across the cutover can arrive twice; and it hides buffered events, so the cutover must \
-                 wait for all workflow tasks",
+                "it hides the request ids of signals and cancellations, and before 1.28 those of starts, so a request \
+                 that is retried across the cutover can arrive twice; and it hides buffered events, so the cutover \
+                 must wait for all workflow tasks",
                 "use credentials for Temporal's admin service if you can",
             ));
         }
@@ -73,7 +74,7 @@ impl Source {
                 format_args!(
                     "there are more than {TASK_QUEUES_MAX}, and the settings and workers of the others are not read"
                 ),
-                "set those again through this cluster's address",
+                "apply the settings of the remaining queues again through this cluster's address",
             ));
         }
         findings.extend(
@@ -123,7 +124,7 @@ impl Source {
                     "closed-standalone",
                     subject,
                     problem,
-                    "read those before the cutover",
+                    "read the results before the cutover",
                 )));
             }
         }
@@ -149,8 +150,9 @@ impl Source {
     }
 
     async fn check_endpoints(&self) -> Result<Vec<SourceFinding>> {
-        const REMEDY: &str = "create it here. Just before the cutover, point Temporal's endpoint at its URL, or \
-                              delete that one. Temporal retries the requests until the cutover";
+        const REMEDY: &str = "create the endpoint in this cluster. Just before the cutover, either point Temporal's \
+                              endpoint at the new endpoint's URL, or delete Temporal's endpoint. Temporal retries the \
+                              requests until the cutover";
         let mut findings = Vec::new();
         let mut request = ListNexusEndpointsRequest::default();
         loop {
@@ -160,7 +162,8 @@ impl Source {
                     return Ok(findings);
                 }
                 Err(status) if is_denied(&status) || status.code() == Code::NotFound => {
-                    let problem = "they cannot be listed, and one that targets this namespace stops working";
+                    let problem = "they cannot be listed, and any endpoint that targets this namespace stops working \
+                                   after the cutover";
                     return Ok(vec![warning(
                         "nexus-endpoints-unknown",
                         "Nexus endpoints",
@@ -198,7 +201,7 @@ fn hidden_run(info: WorkflowExecutionInfo) -> Option<SourceFinding> {
     let id = info.execution?.workflow_id;
     match division.as_str() {
         // These are not workflows, but CHASM schedules, standalone activities and standalone Nexus operations.
-        number if number.parse::<u32>().is_ok() && info.r#type.is_none_or(|it| it.name.is_empty()) => None,
+        number if number.parse::<u32>().is_ok() && info.r#type.is_none_or(|kind| kind.name.is_empty()) => None,
         _ if if_set(info.close_time).is_some() => Some(warning(
             "closed-hidden-workflow",
             format!("workflow {id}"),
@@ -223,7 +226,7 @@ fn hidden_run(info: WorkflowExecutionInfo) -> Option<SourceFinding> {
 fn reserved_id(info: WorkflowExecutionInfo) -> Option<SourceFinding> {
     let id = info
         .execution
-        .map(|it| it.workflow_id)
+        .map(|execution| execution.workflow_id)
         .filter(|id| EntityKind::of(id) != EntityKind::Workflow)?;
     Some(blocker(
         "reserved-id",

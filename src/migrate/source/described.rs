@@ -1,4 +1,5 @@
-//! Reads a run's state through the public API, which shows less than the admin service.
+//! Reads a run's state with `DescribeWorkflowExecution`, for when Temporal's admin service is not used. This shows less
+//! than the stored state that `stored.rs` reads.
 
 use bristlecone_proto::entity::RunState;
 use bristlecone_proto::record;
@@ -55,10 +56,12 @@ pub(super) fn convert(namespace_id: &str, mut described: DescribeWorkflowExecuti
     let has_workflow_task = task
         .as_ref()
         .is_some_and(|task| task.state() == PendingWorkflowTaskState::Started);
-    let task_began = task
-        .as_ref()
-        .and_then(|task| task.original_scheduled_time)
-        .filter(|_| has_workflow_task);
+    let task_began = if has_workflow_task {
+        task.as_ref().and_then(|task| task.original_scheduled_time)
+    } else {
+        None
+    };
+
     let request_id = |(id, info): (String, RequestIdInfo)| {
         (
             id,

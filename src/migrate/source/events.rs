@@ -1,4 +1,5 @@
-//! Decodes Temporal's events without losing anything, and finds the runs and clients that they name.
+//! Decodes the history events that a migration reads, and refuses any that have fields we would drop. Also finds the
+//! other runs and the clients that an event refers to.
 
 use bristlecone_base::memory::shape::{self, Screen, Seen};
 use bristlecone_proto::Name;
@@ -35,14 +36,17 @@ pub struct Relative {
     pub run_id: String,
 }
 
-/// Notes the first field that our descriptors lack.
+/// Remembers the first field that is not in our protobuf descriptors.
 #[derive(Debug, Default)]
 struct FirstUnknown(Option<(&'static str, u32)>);
 
 /// Returns the other workflows of the namespace that an event names. See also [`linked_run_id`].
 pub fn relatives(namespace_id: &str, event: &HistoryEvent) -> Vec<Relative> {
     let other = |id: &str, execution: &Option<WorkflowExecution>| {
-        let execution = execution.clone().filter(|_| id.is_empty() || id == namespace_id)?;
+        if !id.is_empty() && id != namespace_id {
+            return None;
+        }
+        let execution = execution.clone()?;
         Some(Relative {
             workflow_id: execution.workflow_id,
             run_id: execution.run_id,
@@ -52,34 +56,47 @@ pub fn relatives(namespace_id: &str, event: &HistoryEvent) -> Vec<Relative> {
         return Vec::new();
     };
     let found = match attributes {
-        A::WorkflowExecutionStartedEventAttributes(it) => {
-            other(&it.parent_workflow_namespace_id, &it.parent_workflow_execution)
-        }
-        A::StartChildWorkflowExecutionInitiatedEventAttributes(it) => {
+        A::WorkflowExecutionStartedEventAttributes(started) => other(
+            &started.parent_workflow_namespace_id,
+            &started.parent_workflow_execution,
+        ),
+        A::StartChildWorkflowExecutionInitiatedEventAttributes(initiated) => {
             let child = WorkflowExecution {
-                workflow_id: it.workflow_id.clone(),
+                workflow_id: initiated.workflow_id.clone(),
                 run_id: String::new(),
             };
-            other(&it.namespace_id, &Some(child))
+            other(&initiated.namespace_id, &Some(child))
         }
-        A::ChildWorkflowExecutionStartedEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
-        A::ChildWorkflowExecutionCompletedEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
-        A::ChildWorkflowExecutionFailedEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
-        A::ChildWorkflowExecutionCanceledEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
-        A::ChildWorkflowExecutionTimedOutEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
-        A::ChildWorkflowExecutionTerminatedEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
-        A::ExternalWorkflowExecutionSignaledEventAttributes(it) => other(&it.namespace_id, &it.workflow_execution),
-        A::ExternalWorkflowExecutionCancelRequestedEventAttributes(it) => {
-            other(&it.namespace_id, &it.workflow_execution)
+        A::ChildWorkflowExecutionStartedEventAttributes(child) => other(&child.namespace_id, &child.workflow_execution),
+        A::ChildWorkflowExecutionCompletedEventAttributes(child) => {
+            other(&child.namespace_id, &child.workflow_execution)
         }
-        A::SignalExternalWorkflowExecutionInitiatedEventAttributes(it) => {
-            other(&it.namespace_id, &it.workflow_execution)
+        A::ChildWorkflowExecutionFailedEventAttributes(child) => other(&child.namespace_id, &child.workflow_execution),
+        A::ChildWorkflowExecutionCanceledEventAttributes(child) => {
+            other(&child.namespace_id, &child.workflow_execution)
         }
-        A::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(it) => {
-            other(&it.namespace_id, &it.workflow_execution)
+        A::ChildWorkflowExecutionTimedOutEventAttributes(child) => {
+            other(&child.namespace_id, &child.workflow_execution)
         }
-        A::WorkflowExecutionSignaledEventAttributes(it) => other("", &it.external_workflow_execution),
-        A::WorkflowExecutionCancelRequestedEventAttributes(it) => other("", &it.external_workflow_execution),
+        A::ChildWorkflowExecutionTerminatedEventAttributes(child) => {
+            other(&child.namespace_id, &child.workflow_execution)
+        }
+        A::ExternalWorkflowExecutionSignaledEventAttributes(target) => {
+            other(&target.namespace_id, &target.workflow_execution)
+        }
+        A::ExternalWorkflowExecutionCancelRequestedEventAttributes(target) => {
+            other(&target.namespace_id, &target.workflow_execution)
+        }
+        A::SignalExternalWorkflowExecutionInitiatedEventAttributes(target) => {
+            other(&target.namespace_id, &target.workflow_execution)
+        }
+        A::RequestCancelExternalWorkflowExecutionInitiatedEventAttributes(target) => {
+            other(&target.namespace_id, &target.workflow_execution)
+        }
+        A::WorkflowExecutionSignaledEventAttributes(signaled) => other("", &signaled.external_workflow_execution),
+        A::WorkflowExecutionCancelRequestedEventAttributes(requested) => {
+            other("", &requested.external_workflow_execution)
+        }
         _ => None,
     };
     found
@@ -91,12 +108,12 @@ pub fn relatives(namespace_id: &str, event: &HistoryEvent) -> Vec<Relative> {
 /// Returns the other run of the same workflow that an event names: a predecessor, a successor, or a reset's base.
 pub fn linked_run_id(event: &HistoryEvent) -> Option<&str> {
     let run_id = match event.attributes.as_ref()? {
-        A::WorkflowExecutionStartedEventAttributes(it) => &it.continued_execution_run_id,
-        A::WorkflowExecutionContinuedAsNewEventAttributes(it) => &it.new_execution_run_id,
-        A::WorkflowExecutionCompletedEventAttributes(it) => &it.new_execution_run_id,
-        A::WorkflowExecutionFailedEventAttributes(it) => &it.new_execution_run_id,
-        A::WorkflowExecutionTimedOutEventAttributes(it) => &it.new_execution_run_id,
-        A::WorkflowTaskFailedEventAttributes(it) => &it.base_run_id,
+        A::WorkflowExecutionStartedEventAttributes(started) => &started.continued_execution_run_id,
+        A::WorkflowExecutionContinuedAsNewEventAttributes(continued) => &continued.new_execution_run_id,
+        A::WorkflowExecutionCompletedEventAttributes(completed) => &completed.new_execution_run_id,
+        A::WorkflowExecutionFailedEventAttributes(failed) => &failed.new_execution_run_id,
+        A::WorkflowExecutionTimedOutEventAttributes(timed_out) => &timed_out.new_execution_run_id,
+        A::WorkflowTaskFailedEventAttributes(failed) => &failed.base_run_id,
         _ => return None,
     };
     Some(run_id.as_str()).filter(|id| !id.is_empty())
@@ -106,25 +123,31 @@ pub fn linked_run_id(event: &HistoryEvent) -> Option<&str> {
 /// another workflow did, and for the start of a task. A reset has an empty identity.
 pub fn client_identity(event: &HistoryEvent) -> Option<&str> {
     let identity = match event.attributes.as_ref()? {
-        A::WorkflowExecutionStartedEventAttributes(it)
-            if it.parent_workflow_execution.is_none() && it.continued_execution_run_id.is_empty() =>
+        A::WorkflowExecutionStartedEventAttributes(started)
+            if started.parent_workflow_execution.is_none() && started.continued_execution_run_id.is_empty() =>
         {
-            &it.identity
+            &started.identity
         }
-        A::WorkflowExecutionSignaledEventAttributes(it) if it.external_workflow_execution.is_none() => &it.identity,
-        A::WorkflowExecutionCancelRequestedEventAttributes(it) if it.external_workflow_execution.is_none() => {
-            &it.identity
+        A::WorkflowExecutionSignaledEventAttributes(signaled) if signaled.external_workflow_execution.is_none() => {
+            &signaled.identity
         }
-        A::WorkflowExecutionTerminatedEventAttributes(it) => &it.identity,
-        A::WorkflowExecutionPausedEventAttributes(it) => &it.identity,
-        A::WorkflowExecutionUnpausedEventAttributes(it) => &it.identity,
-        A::WorkflowExecutionOptionsUpdatedEventAttributes(it) if !it.identity.is_empty() => &it.identity,
-        A::WorkflowExecutionUpdateAcceptedEventAttributes(it) => &it.accepted_request.as_ref()?.meta.as_ref()?.identity,
-        A::WorkflowTaskCompletedEventAttributes(it) => &it.identity,
+        A::WorkflowExecutionCancelRequestedEventAttributes(requested)
+            if requested.external_workflow_execution.is_none() =>
+        {
+            &requested.identity
+        }
+        A::WorkflowExecutionTerminatedEventAttributes(terminated) => &terminated.identity,
+        A::WorkflowExecutionPausedEventAttributes(paused) => &paused.identity,
+        A::WorkflowExecutionUnpausedEventAttributes(unpaused) => &unpaused.identity,
+        A::WorkflowExecutionOptionsUpdatedEventAttributes(updated) if !updated.identity.is_empty() => &updated.identity,
+        A::WorkflowExecutionUpdateAcceptedEventAttributes(accepted) => {
+            &accepted.accepted_request.as_ref()?.meta.as_ref()?.identity
+        }
+        A::WorkflowTaskCompletedEventAttributes(completed) => &completed.identity,
         A::WorkflowTaskFailedEventAttributes(_) if is_reset(event) => return Some(""),
-        A::ActivityTaskCompletedEventAttributes(it) => &it.identity,
-        A::ActivityTaskFailedEventAttributes(it) => &it.identity,
-        A::ActivityTaskCanceledEventAttributes(it) if it.started_event_id != 0 => &it.identity,
+        A::ActivityTaskCompletedEventAttributes(completed) => &completed.identity,
+        A::ActivityTaskFailedEventAttributes(failed) => &failed.identity,
+        A::ActivityTaskCanceledEventAttributes(canceled) if canceled.started_event_id != 0 => &canceled.identity,
         _ => return None,
     };
     Some(identity.as_str()).filter(|identity| !SERVER_IDENTITIES.iter().any(|own| identity.starts_with(own)))
@@ -138,13 +161,14 @@ pub(crate) fn is_reset(event: &HistoryEvent) -> bool {
     failed.cause() == WorkflowTaskFailedCause::ResetWorkflow
 }
 
-/// Decodes a message without changing it, and returns it with the first field that our descriptors lack.
+/// Decodes a message without changing it. Also returns its first field that is not in our protobuf descriptors.
 ///
 /// # Errors
 /// Why it is malformed, has text that is not UTF-8, or is nested too deeply to be stored.
-pub(crate) fn decode_whole<M: Name + Default>(encoded: Bytes) -> std::result::Result<(M, Option<String>), String> {
+pub fn decode_whole<M: Name + Default>(encoded: Bytes) -> std::result::Result<(M, Option<String>), String> {
     let mut unknown = FirstUnknown::default();
-    let checked = shape::check_screened(M::PACKAGE, M::NAME, encoded, &mut unknown).map_err(|it| it.message)?;
+    let checked =
+        shape::check_screened(M::PACKAGE, M::NAME, encoded, &mut unknown).map_err(|rejection| rejection.message)?;
     let decoded = M::decode(checked.bytes).map_err(|error| error.to_string())?;
     Ok((
         decoded,
@@ -179,7 +203,7 @@ pub(super) fn check_type(run: &Run, event: &HistoryEvent) -> Result<()> {
 }
 
 pub(super) fn bad_history(run: &Run, reason: &str) -> Error {
-    let remedy = "reset the run to before that, or let it close; then delete it";
+    let remedy = "reset the run to before the unreadable event, or let it close; then delete it";
     refused(
         "bad-history",
         run.subject(),
@@ -209,10 +233,10 @@ fn unknown_content(run: &Run, what: &str) -> Error {
 /// Returns the search attributes that an event sets.
 pub(crate) fn search_attributes(event: &mut HistoryEvent) -> Option<&mut SearchAttributes> {
     match event.attributes.as_mut()? {
-        A::WorkflowExecutionStartedEventAttributes(it) => it.search_attributes.as_mut(),
-        A::WorkflowExecutionContinuedAsNewEventAttributes(it) => it.search_attributes.as_mut(),
-        A::StartChildWorkflowExecutionInitiatedEventAttributes(it) => it.search_attributes.as_mut(),
-        A::UpsertWorkflowSearchAttributesEventAttributes(it) => it.search_attributes.as_mut(),
+        A::WorkflowExecutionStartedEventAttributes(started) => started.search_attributes.as_mut(),
+        A::WorkflowExecutionContinuedAsNewEventAttributes(continued) => continued.search_attributes.as_mut(),
+        A::StartChildWorkflowExecutionInitiatedEventAttributes(initiated) => initiated.search_attributes.as_mut(),
+        A::UpsertWorkflowSearchAttributesEventAttributes(upserted) => upserted.search_attributes.as_mut(),
         _ => None,
     }
 }

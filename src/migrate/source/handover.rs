@@ -1,11 +1,13 @@
-//! The record of a handover in Temporal, and the lock that keeps Temporal from running the namespace afterwards.
+//! Reads and writes the two marks that a cutover leaves in Temporal. The *handover record* says which cluster has taken
+//! the namespace over. The *lock* keeps Temporal from running the namespace afterwards.
 //!
 //! # Contract
 //! The record is an entry in the namespace's data. A cutover writes it before it pauses anything, and checks it again
 //! before it commits, so a second cluster cannot take the same namespace unnoticed.
 //!
-//! The lock deprecates the namespace, which stops new workflows, and limits its activity queues to no tasks. Each of
-//! those changes records the former value, so a later reader sees the namespace as its owner left it.
+//! The lock deprecates the namespace, which stops new workflows, and sets the rate limit of its activity queues to
+//! zero. Each change records the previous value, so that a later migration can read the settings as they were before
+//! the lock.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +17,7 @@ use bristlecone_proto::temporal::api::namespace::v1::{NamespaceInfo, UpdateNames
 use bristlecone_proto::temporal::api::taskqueue::v1::{RateLimit, TaskQueueConfig};
 use bristlecone_proto::temporal::api::workflowservice::v1::update_task_queue_config_request::RateLimitUpdate;
 use bristlecone_proto::temporal::api::workflowservice::v1::{UpdateNamespaceRequest, UpdateTaskQueueConfigRequest};
+use bristlecone_runtime::Tasks;
 
 use super::metadata::unless_invalid;
 use super::{Result, Source, blocker};
@@ -115,7 +118,7 @@ impl Source {
     /// Returns a blocker if the record does not let the cluster with this id move the namespace.
     pub(crate) fn check_handover(&self, cluster_id: &str) -> Option<SourceFinding> {
         let problem = format!(
-            "Temporal has recorded it as \"{}\", so its workflows may run there",
+            "Temporal has recorded it as \"{}\", so its workflows may be running in that cluster",
             self.handover().text()
         );
         let remedy = "stop them in that cluster, and then pass --ignore-handover to `bristlecone migrate start`";
@@ -145,19 +148,19 @@ impl Source {
     }
 
     /// Makes Temporal dispatch no activity task of a queue. Idempotent.
-    pub(crate) async fn lock_queue(&self, name: &str) -> Result<()> {
+    pub(crate) async fn lock_queue(&self, tasks: &Tasks, name: &str) -> Result<()> {
         let described = unless_invalid(self.describe_queue(name, TaskQueueType::Activity).await.map(Some))?;
-        let Some(mut config) = described.map(|it| it.config.unwrap_or_default()) else {
+        let Some(mut config) = described.map(|queue| queue.config.unwrap_or_default()) else {
             return Ok(());
         };
         if undo_lock(&mut config) {
             return Ok(());
         }
-        self.limit_queue(name, lock_of(&config)).await
+        self.limit_queue(tasks, name, lock_of(&config)).await
     }
 
     /// Restores the former rate limit of a queue, if it is locked.
-    pub(crate) async fn unlock_queue(&self, name: &str) -> Result<()> {
+    pub(crate) async fn unlock_queue(&self, tasks: &Tasks, name: &str) -> Result<()> {
         let mut config = self
             .describe_queue(name, TaskQueueType::Activity)
             .await?
@@ -168,6 +171,7 @@ impl Source {
         }
         let rate_limit = config.queue_rate_limit.and_then(|limit| limit.rate_limit);
         self.limit_queue(
+            tasks,
             name,
             RateLimitUpdate {
                 rate_limit,
@@ -177,7 +181,7 @@ impl Source {
         .await
     }
 
-    async fn limit_queue(&self, name: &str, update: RateLimitUpdate) -> Result<()> {
+    async fn limit_queue(&self, tasks: &Tasks, name: &str, update: RateLimitUpdate) -> Result<()> {
         let request = UpdateTaskQueueConfigRequest {
             namespace: self.name(),
             identity: IDENTITY.into(),
@@ -186,9 +190,10 @@ impl Source {
             update_queue_rate_limit: Some(update),
             ..UpdateTaskQueueConfigRequest::default()
         };
-        // If this write is cancelled midway, Temporal can refuse all later ones until it unloads the queue.
+        // If this write is cancelled midway, Temporal can refuse all later writes to the queue until it unloads the
+        // queue. The job may drop this future at any time, so the write gets a task of its own.
         let client = self.client.clone();
-        let written = tokio::spawn(async move { client.workflow("UpdateTaskQueueConfig", &request).await });
+        let written = tasks.spawn_joined(async move { client.workflow("UpdateTaskQueueConfig", &request).await });
         Ok(written
             .await
             .map_err(|error| tonic::Status::cancelled(error.to_string()))??)

@@ -1,4 +1,5 @@
-//! Reads a run's history in pages, as Temporal's public API would show it.
+//! Reads a run's history from Temporal, one page at a time. Whichever API is used, the events are returned as the
+//! public API would show them.
 //!
 //! # Contract
 //! The batches have consecutive event ids, and end exactly where the state that was read before them ends. Only the
@@ -7,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use bristlecone_engine::migration::into_batches;
+use bristlecone_proto::camel;
 use bristlecone_proto::grpc::is_too_large;
 use bristlecone_proto::temporal::api::common::v1::{DataBlob, SearchAttributes};
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
@@ -243,8 +245,8 @@ impl History {
                     .names
                     .add_queue(scheduled.task_queue.as_ref().map_or("", |queue| queue.name.as_str()));
             }
-            Some(Attributes::NexusOperationScheduledEventAttributes(it)) => {
-                self.source.names.add_endpoint(&it.endpoint);
+            Some(Attributes::NexusOperationScheduledEventAttributes(scheduled)) => {
+                self.source.names.add_endpoint(&scheduled.endpoint);
             }
             // The public description of a run does not say in which namespaces its children are.
             Some(Attributes::ChildWorkflowExecutionStartedEventAttributes(started)) => {
@@ -322,5 +324,5 @@ fn knows(settings: &Settings, field: &str) -> bool {
 }
 
 fn type_name(kind: IndexedValueType) -> Bytes {
-    bristlecone_machine::camel(kind.as_str_name().trim_start_matches("INDEXED_VALUE_TYPE_")).into()
+    camel(kind.as_str_name().trim_start_matches("INDEXED_VALUE_TYPE_")).into()
 }

@@ -1,4 +1,5 @@
-//! Reads worker deployments and task queue configurations, and derives the changes that make ours equal to them.
+//! Reads worker deployments and task queue configurations from Temporal, and computes the metadata changes that make
+//! this cluster's copies match. Workflow restores compute their changes with the same functions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,7 +85,7 @@ impl Source {
     ) -> Result<(Vec<meta_call::Kind>, Vec<Queue>)> {
         let id = self.namespace_id();
         let mut changes = Vec::new();
-        // The listing lags, so a deployment that it lacks may still exist.
+        // Temporal's listing lags, so a deployment that is not listed may still exist.
         let ours = view.deployments(id).into_iter().flat_map(NamespaceDeployments::iter);
         let mut names: BTreeSet<String> = ours.map(|entry| entry.record.name.clone()).collect();
         let theirs = match part {
@@ -98,9 +99,9 @@ impl Source {
                 Vec::new()
             }
         };
-        names.extend(theirs.iter().map(|it| it.record.name.clone()));
+        names.extend(theirs.iter().map(|deployment| deployment.record.name.clone()));
         for name in &names {
-            let deployment = theirs.iter().find(|it| it.record.name == *name);
+            let deployment = theirs.iter().find(|deployment| deployment.record.name == *name);
             changes.extend(deployment_changes(id, name, view.deployment(id, name), deployment));
         }
         let queues = match part {
@@ -350,8 +351,9 @@ fn deployment_record(info: WorkerDeploymentInfo) -> record::Deployment {
     }
 }
 
-/// A deployment is written before its versions, and deleted after them.
-pub(crate) fn deployment_changes(
+/// Returns the metadata changes that make the deployment `ours` equal to `theirs`. `None` means that it does not exist
+/// on that side. A deployment is written before its versions, and deleted after them.
+pub fn deployment_changes(
     namespace_id: &str,
     name: &str,
     ours: Option<&DeploymentEntry>,
@@ -407,11 +409,8 @@ pub(crate) fn deployment_changes(
     changes
 }
 
-pub(crate) fn queue_change(
-    queue: QueueKey,
-    ours: &TaskQueueConfig,
-    theirs: TaskQueueConfig,
-) -> Option<meta_call::Kind> {
+/// Returns the metadata change that makes the queue configuration `ours` equal to `theirs`, if they differ.
+pub fn queue_change(queue: QueueKey, ours: &TaskQueueConfig, theirs: TaskQueueConfig) -> Option<meta_call::Kind> {
     let limit = |config: Option<&RateLimitConfig>| -> Option<RateLimit> { config?.rate_limit };
     let update = |ours: Option<&RateLimitConfig>, theirs: Option<RateLimitConfig>| {
         let rate_limit = limit(theirs.as_ref());

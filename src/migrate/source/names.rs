@@ -1,8 +1,10 @@
-//! The names of task queues and Nexus endpoints that reading a namespace has come across.
+//! Collects the names of the task queues and Nexus endpoints that appear while a namespace is read. The job uses them
+//! to copy queue settings, to find direct workers, and to check that the endpoints exist in this cluster.
 //!
 //! # Contract
-//! Temporal cannot list task queues, and describing one loads it and stores its rows. So a queue is described only
-//! while it is in use: it has pollers, or a recent run, a schedule or a deployment has named it since the last time.
+//! Temporal cannot list task queues, and describing a queue makes Temporal load it and write to its database. A queue
+//! is therefore described only while it is in use: it has pollers, or a recent run, a schedule or a deployment has
+//! referred to it since it was last described.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Reads a namespace's settings into our record of a namespace.
+//! Reads a namespace's settings from Temporal, converts them to our namespace record, and reports the settings that
+//! cannot be migrated.
 
 use std::collections::BTreeMap;
 
@@ -124,7 +125,7 @@ fn findings(name: &str, described: &DescribeNamespaceResponse) -> Vec<SourceFind
     let mut states = described
         .config
         .iter()
-        .flat_map(|it| [it.history_archival_state(), it.visibility_archival_state()]);
+        .flat_map(|config| [config.history_archival_state(), config.visibility_archival_state()]);
     if states.any(|state| state == ArchivalState::Enabled) {
         findings.push(warning(
             "archival",

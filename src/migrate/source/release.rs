@@ -1,8 +1,9 @@
-//! The differences between Temporal's releases.
+//! Lists the Temporal releases that can be migrated from, and what each of them supports.
 //!
 //! # Contract
-//! This is the only module that compares versions, and only to choose calls. An upgraded server also holds runs that an
-//! older one wrote, so a fallback for a stored field depends on that field's absence.
+//! This is the only module that compares versions, and a version only decides which calls to make. It never decides how
+//! stored data is read, because an upgraded server still holds runs that an older release wrote. Code that reads a
+//! stored field checks whether the field is present instead.
 
 use std::ops::RangeInclusive;
 
@@ -15,7 +16,7 @@ const FAILED: u32 = 23;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Release(u32);
 
-/// Something that older releases lack.
+/// A feature that older releases do not have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ability {
     /// `GetWorkflowExecutionRawHistory`. Older releases have only its V2.

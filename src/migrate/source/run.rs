@@ -1,4 +1,5 @@
-//! Reads the state of a run, and decides whether it can move.
+//! [`Run`], the state of one run as read from Temporal, and the checks that decide whether the run can be migrated.
+//! `stored.rs` and `described.rs` do the reading.
 
 use std::collections::BTreeMap;
 
@@ -103,7 +104,7 @@ impl Source {
     /// A call failed, or the run cannot move.
     pub async fn read_run(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
         let run = match self.read_unchecked(workflow_id, "").await? {
-            current if run_id.is_empty() || current.as_ref().is_some_and(|it| it.run_id == run_id) => current,
+            current if run_id.is_empty() || current.as_ref().is_some_and(|current| current.run_id == run_id) => current,
             current => self.read_earlier(workflow_id, run_id, current.as_ref()).await?,
         };
         run.map(|run| self.check_run(&run).map(|()| run)).transpose()
@@ -118,17 +119,18 @@ impl Source {
     ) -> Result<Option<Run>> {
         Ok(self.read_unchecked(workflow_id, run_id).await?.map(|mut run| {
             run.relations.has_successor =
-                current.is_some_and(|it| it.relations.first_run_id == run.relations.first_run_id);
-            // The description of 1.27 does not say to which run one was reset. That run waits for the same children.
-            let is_heir = |it: &&Run| {
+                current.is_some_and(|current| current.relations.first_run_id == run.relations.first_run_id);
+            // Temporal 1.27 does not say which run a reset has created. We recognize the new run because it waits for
+            // the same children.
+            let is_heir = |current: &&Run| {
                 run.relations
                     .children
                     .iter()
-                    .any(|child| it.relations.children.contains(child))
+                    .any(|child| current.relations.children.contains(child))
             };
-            if let Some(heir) = current
-                .filter(|_| !self.has_admin && run.state.reset_run_id.is_empty())
-                .filter(is_heir)
+            if !self.has_admin
+                && run.state.reset_run_id.is_empty()
+                && let Some(heir) = current.filter(is_heir)
             {
                 run.state.reset_run_id.clone_from(&heir.run_id);
             }
@@ -227,9 +229,12 @@ impl Run {
     /// Returns the workflows that may be open because of this run: its pending children, and an open run's parent.
     pub(crate) fn family(&self) -> Vec<Relative> {
         let children = self.relations.children.iter().map(|(child, _)| child.clone());
-        children
-            .chain(self.relations.parent.clone().filter(|_| self.is_open()))
-            .collect()
+        let parent = if self.is_open() {
+            self.relations.parent.clone()
+        } else {
+            None
+        };
+        children.chain(parent).collect()
     }
 
     /// Returns a number that changes when what keeps the run unsettled has ended, however busy the run is.

@@ -1,7 +1,8 @@
-//! Reads schedules from their descriptions, and works out the state that those leave out.
+//! Reads schedules from Temporal with `DescribeSchedule`, and recovers the state that the description leaves out.
 //!
-//! A description only counts the buffered actions, and omits backfills. The workflow behind a schedule has both in
-//! its memory, and shows them when it continues as new, which it does on request.
+//! A description only counts the buffered actions, and omits backfills. The system workflow that runs the schedule has
+//! both in its memory, and writes them to its history when it continues as new. During a cutover, we signal it to do
+//! that.
 
 use std::time::Duration;
 
@@ -49,8 +50,10 @@ pub(crate) fn as_scheduler(described: DescribeWorkflowExecutionResponse) -> Opti
     let run = described
         .workflow_execution_info
         .filter(|run| run.close_time.is_none())?;
+    if run.r#type?.name != SCHEDULER_TYPE {
+        return None;
+    }
     run.execution
-        .filter(|_| run.r#type.is_some_and(|kind| kind.name == SCHEDULER_TYPE))
 }
 
 impl Source {
@@ -117,7 +120,7 @@ impl Source {
             unless_missing(self.client.workflow("DescribeSchedule", &request).await)?;
         let action = described
             .as_ref()
-            .and_then(|it| it.schedule.as_ref()?.action.as_ref()?.action.as_ref());
+            .and_then(|described| described.schedule.as_ref()?.action.as_ref()?.action.as_ref());
         if let Some(Action::StartWorkflow(workflow)) = action {
             self.names
                 .add_queue(workflow.task_queue.as_ref().map_or("", |queue| &queue.name));
@@ -135,7 +138,7 @@ impl Source {
             .as_ref()
             .and_then(|schedule| schedule.state.as_ref());
         if is_active(description) && state.is_some_and(|state| state.notes.len() > NOTES_BYTES_MAX) {
-            let problem = "a cutover could not restore its notes";
+            let problem = "its notes are too long for a cutover to save and restore";
             let remedy = format!("shorten them to {NOTES_BYTES_MAX} bytes");
             return Err(refused("long-notes", format_args!("schedule {id}"), problem, &remedy));
         }
@@ -161,7 +164,7 @@ impl Source {
         let after = self
             .read_schedule(id)
             .await?
-            .and_then(|it| it.info)
+            .and_then(|described| described.info)
             .filter(may_be_backfilling);
         after
             .filter(|after| after.action_count > before.action_count)
@@ -180,7 +183,9 @@ impl Source {
             ..
         } = schedule.description.clone().unwrap_or_default();
         let info = info.unwrap_or_default();
-        let policies = definition.and_then(|it| it.policies).unwrap_or_default();
+        let policies = definition
+            .and_then(|definition| definition.policies)
+            .unwrap_or_default();
         let overlaps = |policy| match policy {
             ScheduleOverlapPolicy::Unspecified => policies.overlap_policy() == ScheduleOverlapPolicy::AllowAll,
             policy => policy == ScheduleOverlapPolicy::AllowAll,
@@ -196,11 +201,13 @@ impl Source {
         schedule.buffered = state.buffered_starts;
         schedule.backfills = state.ongoing_backfills;
         // Temporal does not follow workflows that may overlap.
-        let last = info
-            .recent_actions
-            .last()
-            .filter(|_| !overlaps(ScheduleOverlapPolicy::Unspecified));
-        let Some((action, first)) = last.and_then(|it| Some((it, it.start_workflow_result.clone()?))) else {
+        if overlaps(ScheduleOverlapPolicy::Unspecified) {
+            return Ok(());
+        }
+
+        let last = info.recent_actions.last();
+        let Some((action, first)) = last.and_then(|action| Some((action, action.start_workflow_result.clone()?)))
+        else {
             return Ok(());
         };
         let is_running = info.running_workflows.contains(&first);
@@ -220,7 +227,7 @@ impl Source {
         let state = schedule
             .description
             .as_mut()
-            .and_then(|it| it.schedule.as_mut()?.state.as_mut());
+            .and_then(|description| description.schedule.as_mut()?.state.as_mut());
         if let Some(state) = state.filter(|state| policies.pause_on_failure && !state.paused)
             && let Some(note) = closed.filter(is_new).and_then(|run| failure_note(&run, &result))
         {
@@ -345,7 +352,7 @@ impl Source {
 }
 
 fn is_off_time(action: &ScheduleActionResult) -> bool {
-    let [due, started] = [action.schedule_time, action.actual_time].map(|it| nanos(&it.unwrap_or_default()));
+    let [due, started] = [action.schedule_time, action.actual_time].map(|time| nanos(&time.unwrap_or_default()));
     started.abs_diff(due) > ON_TIME_NANOS.unsigned_abs()
 }
 
@@ -354,7 +361,7 @@ fn may_be_backfilling(info: &ScheduleInfo) -> bool {
     let is_listed = |run: &WorkflowExecution| info.running_workflows.contains(run);
     info.recent_actions
         .last()
-        .is_some_and(|it| is_off_time(it) && !it.start_workflow_result.iter().any(is_listed))
+        .is_some_and(|action| is_off_time(action) && !action.start_workflow_result.iter().any(is_listed))
 }
 
 fn running_backfill(id: &str) -> Error {
@@ -371,7 +378,7 @@ fn is_active(description: &DescribeScheduleResponse) -> bool {
     let is_paused = description
         .schedule
         .as_ref()
-        .and_then(|it| it.state.as_ref())
+        .and_then(|schedule| schedule.state.as_ref())
         .is_some_and(|state| state.paused);
     !is_paused
         && description
@@ -400,7 +407,7 @@ fn refuse_if_buffered(id: &str, info: &ScheduleInfo) -> Result<()> {
 /// Returns the notes of a schedule that pauses itself because of this run, or `None` if it would not.
 fn failure_note(run: &Run, result: &ScheduleResult) -> Option<String> {
     let id = &run.workflow_id;
-    let failure = result.continued_failure.as_ref().map_or("", |it| &it.message);
+    let failure = result.continued_failure.as_ref().map_or("", |failure| &failure.message);
     match run.status {
         WorkflowExecutionStatus::Failed => Some(format!("paused due to workflow failure: {id}: {failure}")),
         WorkflowExecutionStatus::TimedOut => Some(format!("paused due to workflow timeout: {id}")),

@@ -1,4 +1,6 @@
-//! Finds the effects that Temporal has yet to deliver from one run to another.
+//! Decides whether a run is *unsettled*: Temporal has yet to deliver one of its effects to another run, such as a
+//! child's result or a parent close policy. A cutover waits until no run is unsettled, because the effect would be
+//! lost.
 //!
 //! # Contract
 //! Temporal keeps such effects in queues that cannot be read, so they are inferred from the state at both ends. The
@@ -22,7 +24,7 @@ const POLICY_NANOS_MAX: i64 = 60_000 * NANOS_PER_MS;
 
 /// Returns the blocker for a run that has been unsettled for [`STALL_TIME`].
 pub(crate) fn stalled(subject: &str, reason: &str) -> SourceFinding {
-    let remedy = "wait until Temporal has done that, or terminate the workflow that waits";
+    let remedy = "wait until Temporal has finished this work, or terminate the waiting workflow";
     blocker(
         "stalled",
         subject,
@@ -63,7 +65,8 @@ impl Source {
             return Ok(None);
         }
         let is_final = !run.relations.has_successor && run.status != WorkflowExecutionStatus::ContinuedAsNew;
-        if let Some(parent) = run.relations.parent.as_ref().filter(|_| is_final)
+        if is_final
+            && let Some(parent) = &run.relations.parent
             && self.awaits_close_report(parent, run).await?
         {
             return Ok(Some(format!(
@@ -92,8 +95,9 @@ impl Source {
                 break;
             };
             let mut pending = found.relations.children.iter().map(|(pending, _)| pending);
-            let is_pending =
-                pending.any(|it| it.workflow_id == child.workflow_id && it.run_id == child.relations.first_run_id);
+            let is_pending = pending.any(|pending| {
+                pending.workflow_id == child.workflow_id && pending.run_id == child.relations.first_run_id
+            });
             // A report that an earlier run received, or that found no open run, is not repeated after a reset.
             if !is_pending || (was_closed && closed(child) < nanos(&found.relations.start_time)) {
                 break;
@@ -121,10 +125,10 @@ impl Source {
             run.relations
                 .parent
                 .as_ref()
-                .is_some_and(|it| it.run_id == parent.run_id)
+                .is_some_and(|own_parent| own_parent.run_id == parent.run_id)
         };
         let Some(mut current) =
-            current.filter(|it| it.is_open() && it.relations.first_run_id == child.run_id && is_own(it))
+            current.filter(|run| run.is_open() && run.relations.first_run_id == child.run_id && is_own(run))
         else {
             return Ok(false);
         };

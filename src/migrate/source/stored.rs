@@ -1,4 +1,5 @@
-//! Reads a run's stored state through the admin service.
+//! Reads a run's stored state (Temporal's *mutable state*) through Temporal's admin service, and converts it to a
+//! [`Run`].
 
 use bristlecone_proto::entity::RunState;
 use bristlecone_proto::record;
@@ -126,7 +127,7 @@ fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
     let starts = stored
         .child_execution_infos
         .iter()
-        .filter(|(_, it)| it.started_run_id.is_empty())
+        .filter(|(_, child)| child.started_run_id.is_empty())
         .map(|(id, _)| id);
     let oldest_request = starts
         .chain(stored.signal_infos.keys())
@@ -192,7 +193,11 @@ fn workflow_task(info: &ExecutionInfo) -> Option<record::WorkflowTask> {
         return None;
     }
     let is_started = info.workflow_task_started_event_id != 0;
-    let started_time = info.workflow_task_started_time.filter(|_| is_started);
+    let started_time = if is_started {
+        info.workflow_task_started_time
+    } else {
+        None
+    };
     let request_id = if is_started {
         info.workflow_task_request_id.clone()
     } else {
@@ -231,7 +236,11 @@ fn workflow_task(info: &ExecutionInfo) -> Option<record::WorkflowTask> {
 fn activity(scheduled_event_id: i64, info: ActivityInfo) -> record::Activity {
     let is_started = info.started_event_id != 0;
     let if_started = |text: String| if is_started { text } else { String::new() };
-    let pause = info.pause_info.filter(|_| info.paused).unwrap_or_default();
+    let pause = if info.paused {
+        info.pause_info.unwrap_or_default()
+    } else {
+        wire::ActivityPause::default()
+    };
     let manual = pause.manual.unwrap_or_default();
     let last_attempt_complete_time = if_set(info.last_attempt_complete_time);
     let backoff = info
@@ -245,6 +254,13 @@ fn activity(scheduled_event_id: i64, info: ActivityInfo) -> record::Activity {
         maximum_attempts: info.retry_maximum_attempts,
         non_retryable_error_types: info.retry_non_retryable_error_types,
     };
+    // If this is `None`, the importer takes the time from the scheduled event. A reset changes the time only for a
+    // first attempt.
+    let first_scheduled_time = match if_set(info.first_scheduled_time) {
+        None if info.attempt <= 1 => if_set(info.scheduled_time),
+        time => time,
+    };
+
     record::Activity {
         scheduled_event_id,
         activity_id: info.activity_id,
@@ -255,11 +271,9 @@ fn activity(scheduled_event_id: i64, info: ActivityInfo) -> record::Activity {
         heartbeat_timeout: info.heartbeat_timeout,
         retry_policy: info.has_retry_policy.then_some(retry_policy),
         attempt: info.attempt.max(1),
-        // Without either, the scheduled event has the time. A reset changes it only for a first attempt.
-        first_scheduled_time: if_set(info.first_scheduled_time)
-            .or(if_set(info.scheduled_time).filter(|_| info.attempt <= 1)),
+        first_scheduled_time,
         scheduled_time: if_set(info.scheduled_time),
-        started_time: info.started_time.filter(|_| is_started),
+        started_time: if is_started { info.started_time } else { None },
         request_id: if_started(info.request_id),
         identity: if_started(info.started_identity),
         last_heartbeat_time: if_set(info.last_heartbeat_update_time),

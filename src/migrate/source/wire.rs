@@ -1,7 +1,7 @@
 //! The parts of Temporal's admin service that we read: wire-compatible subsets of its messages.
 //!
-//! The numbers are those of `proto/internal/temporal/server/api` in Temporal 1.22 to 1.32. Older releases lack
-//! some fields, but none was reassigned.
+//! The field numbers are those of `proto/internal/temporal/server/api` in Temporal 1.22 to 1.32. Older releases do not
+//! have all of the fields, but no number was ever reused.
 
 #![allow(
     missing_docs,

@@ -1,4 +1,4 @@
-//! Recognizes the errors of Temporal that their status code does not identify.
+//! Recognizes the errors from Temporal that cannot be told apart by their status code alone.
 //!
 //! # Contract
 //! This is the only module that matches Temporal's error messages. Check the texts when a release of Temporal is added.
@@ -38,7 +38,7 @@ pub fn is_poll_timeout_too_short(rejection: &Rejection) -> bool {
     rejection.message == "Context timeout is too short."
 }
 
-/// Returns whether a request has a search attribute that the namespace lacks, or one with an invalid value.
+/// Returns whether a request has a search attribute that is not registered in the namespace, or has an invalid value.
 pub(crate) fn is_invalid_search_attribute(status: &Status) -> bool {
     status.code() == Code::InvalidArgument
         && ["no mapping defined", "search attribute"]

@@ -160,7 +160,7 @@ impl Connection {
         let hint = if is_known {
             ""
         } else {
-            "; check that this is its gRPC port, and --temporal-tls"
+            "; check that this is its gRPC port, and that --temporal-tls matches its setup"
         };
         Status::unavailable(unreachable(&self.address, error) + hint)
     }
@@ -172,7 +172,9 @@ fn charged(body: Body) -> Body {
     let mut prefix = Vec::with_capacity(5);
     Body::new(StreamBody::new(BodyStream::new(body).map(move |frame| {
         let frame = frame?;
-        if let Some(data) = frame.data_ref().filter(|_| prefix.len() < 5) {
+        if prefix.len() < 5
+            && let Some(data) = frame.data_ref()
+        {
             prefix.extend(data.iter().take(5 - prefix.len()));
             if let Some(length) = prefix.get(1..).and_then(|length| <[u8; 4]>::try_from(length).ok()) {
                 let charge = memory::charge_response(u32::from_be_bytes(length) as usize);

@@ -1,9 +1,9 @@
-//! Spreads calls over connections.
+//! A pool that spreads the calls to Temporal over several HTTP/2 connections.
 //!
 //! # Contract
-//! A proxy limits the concurrent calls of a connection, and further calls wait without an error. So the pool opens
-//! another connection well before any usual limit. It keeps a few in any case, so that a TCP balancer can spread the
-//! load.
+//! A proxy in front of Temporal may limit the concurrent calls on a connection, and further calls then wait without an
+//! error. The pool therefore opens another connection well before any usual limit. It always keeps a few connections,
+//! so that a TCP load balancer can spread the calls.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,10 +34,16 @@ impl<C> Pool<C> {
             .0
             .iter()
             .enumerate()
-            .min_by_key(|(_, it)| calls(it))
+            .min_by_key(|(_, connection)| calls(connection))
             .map(|(index, _)| index);
         let has_enough = self.0.len() >= needed.min(CONNECTIONS_MAX);
-        let connection = match least_busy.filter(|_| has_enough).and_then(|index| self.0.remove(index)) {
+        let reused = if has_enough {
+            least_busy.and_then(|index| self.0.remove(index))
+        } else {
+            None
+        };
+
+        let connection = match reused {
             Some(known) => known,
             None => Arc::new(open()?),
         };

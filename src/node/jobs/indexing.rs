@@ -1,9 +1,9 @@
-//! Builds the visibility indexes that the runs of an earlier version lack.
+//! The background job that builds new visibility indexes after an upgrade, for the runs that an earlier version wrote.
 //!
 //! # Contract
-//! Every write maintains all indexes, so only a run that has not changed since the upgrade lacks rows. The metadata
-//! leader has the slots rebuilt one slice at a time, and saves its position in the metadata. Searches use the new
-//! indexes only after the last slot. A rebuild is idempotent, so a new leader repeats what was not saved.
+//! Every write maintains all indexes, so only a run that has not changed since the upgrade is missing index rows. The
+//! metadata leader has the slots rebuilt one slice at a time, and saves its position in the metadata. Searches use the
+//! new indexes only after the last slot. A rebuild is idempotent, so a new leader repeats what was not saved.
 
 use std::sync::Arc;
 use std::time::Duration;

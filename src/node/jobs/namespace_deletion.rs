@@ -1,9 +1,10 @@
 //! Removes the data of deleted namespaces, and the copies of aborted migrations.
 //!
 //! # Contract
-//! The metadata leader asks all shards what they still store of a deleted namespace and removes it, until nothing is
-//! left. Then it removes the namespace's record. Each page continues where the last one ended, and the namespaces take
-//! turns, one page each. A new leader begins at the first slot again, and finds only what is left.
+//! The metadata leader asks all shards for the remaining data of a deleted namespace, a page at a time, and removes
+//! that data until nothing is left. Then it removes the namespace's record. Each page continues where the last one
+//! ended, and the namespaces take turns, one page each. A new leader begins at the first slot again, and finds only
+//! what is left.
 //!
 //! | Step | Reason |
 //! | --- | --- |

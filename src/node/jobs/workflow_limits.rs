@@ -1,9 +1,10 @@
-//! Counts the runs that began before a workflow limit was set.
+//! The background job that applies a new workflow limit to the runs that were already open when the limit was set.
 //!
 //! # Contract
-//! The metadata leader fences the shards, so that every later run knows of the limit. It then lists the open runs,
-//! sends each one `CountWorkflow`, and records that the limit is no longer counting. Every step is idempotent, so a new
-//! leader starts over. The limits take turns, one page each, and several at a time.
+//! The metadata leader first fences the shards, which makes them use current metadata, so every run that starts later
+//! is subject to the limit. It then lists the open runs, sends each one `CountWorkflow` to give it a permit, and
+//! finally clears the limit's `is_counting` flag. Every step is idempotent, so a new leader starts over. Several limits
+//! are counted concurrently, one page of runs per turn.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -125,7 +126,7 @@ impl WorkflowCounting {
             .await?;
         // More permits would take too much memory. No run is dequeued while there are that many.
         let continues = progress.permits < RUNNING_MAX && !planted!(EarlierRunsUncounted);
-        if let Some(last) = page.rows.last().map(|row| row.sort_key.clone()).filter(|_| continues) {
+        if continues && let Some(last) = page.rows.last().map(|row| row.sort_key.clone()) {
             let runs: Vec<Visibility> = page.rows.into_iter().filter_map(|row| row.visibility).collect();
             let counted = stream::iter(runs).map(|run| self.count(namespace_id, run));
             let have_permits: Vec<bool> = counted.buffer_unordered(CONCURRENT_CALLS).try_collect().await?;

@@ -1,4 +1,5 @@
-//! Authorizes scrapes. Metrics name every namespace, so they need read access to the cluster.
+//! Authorizes requests for `/metrics`. The metrics name every namespace, so the caller needs read access to the whole
+//! cluster.
 
 use std::sync::Arc;
 

@@ -90,7 +90,7 @@ fn publish_health(ctx: &ReconcilerContext, status: &StatusReply, view: &MetaView
     gauge!("clock_offset_seconds").set(node.clock_offset_us.unwrap_or(0) as f64 / 1e6);
 }
 
-/// Returns how many entries of the leader's log each other replica lacks. Only the leader knows that.
+/// Returns how many entries of the leader's log each other replica is missing. Only the leader knows that.
 fn replica_lags(group: &GroupStatus) -> impl Iterator<Item = (u64, u64)> {
     let others = group
         .matched

@@ -1,4 +1,7 @@
 //! Derives a node's credentials for the built-in CA from its keyring and its view of the metadata.
+//!
+//! The credentials are the node's certificate, the CAs and member keys that it trusts, and the join tokens that it
+//! accepts. They are derived again whenever the keyring or the metadata changes.
 
 use std::sync::Arc;
 

@@ -1,5 +1,8 @@
 //! Keeps a node's credentials for TLS between nodes: its keyring, its certificate and its join tokens.
 //!
+//! Nodes use either external certificates or the *built-in CA*, whose key every member holds. Startup calls
+//! [`NodeTls`], which gives the current credentials to the transport.
+//!
 //! # Contract
 //! The keyring is the file `peer-keys` in the data directory, which is replaced atomically. A node that has one never
 //! starts in plaintext.
@@ -36,11 +39,11 @@ use bristlecone_transport::{Handler, Peers};
 use builtin::Issued;
 use options::Source;
 
-use super::bootstrap::Startup;
-use super::config::NodeConfig;
-use super::env::Env;
-use super::founding::FIRST_NODE_ID;
-use super::identity::DataDir;
+use crate::config::NodeConfig;
+use crate::env::Env;
+use crate::identity::DataDir;
+use crate::membership::bootstrap::Startup;
+use crate::membership::founding::FIRST_NODE_ID;
 
 /// The hooks of node TLS into a node's startup, in the order of their use. Without TLS, they do nothing.
 #[derive(Debug)]
@@ -72,7 +75,7 @@ impl NodeTls {
     /// Loads the credentials, and makes `peers` require TLS if the node is configured for it or has used it before.
     ///
     /// # Errors
-    /// A file is invalid, or the node lacks the settings for the kind of TLS that it has used before.
+    /// A file is invalid, or the node was started without the settings for the kind of TLS that it has used before.
     pub(super) async fn open(config: &NodeConfig, env: &Env, peers: &Peers) -> anyhow::Result<Self> {
         let dir = env.data_dir(config)?;
         let stored = dir.keyring()?;

@@ -1,4 +1,5 @@
-//! A member's part in a CA rotation, as pure steps.
+//! Decides a member's next step in replacing the built-in CA with a new one. It does no I/O: `upkeep.rs` performs the
+//! steps.
 //!
 //! # Contract
 //! A member first stores a stage in its keyring, and then reports it to the metadata. After a crash it reports again.

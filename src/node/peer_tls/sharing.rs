@@ -3,10 +3,10 @@
 //! # Contract
 //! - A node that joins the cluster gets the current CA in the join response.
 //! - Otherwise, a CA is given only to a present member, on a connection whose TLS key is the one that the member has
-//!   registered. That is judged after a read barrier.
+//!   registered. This is checked after a read barrier, so that a recent removal is not missed.
 //! - The exception is a plaintext cluster that turns TLS on. It has no quorum until its members share a CA, and none of
 //!   them has registered a key. The member with the lowest id creates the CA, and the others obtain it with the join
-//!   token alone. This ends with the first rotation.
+//!   token alone. This exception ends with the first rotation of the CA.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ use futures::future::{BoxFuture, select_ok};
 
 use super::Shared;
 use super::rotation::id_of;
-use crate::founding::FIRST_NODE_ID;
+use crate::membership::founding::FIRST_NODE_ID;
 
 /// Timeout of a request for a CA. It covers a TLS handshake and the callee's read barrier.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -102,7 +102,7 @@ pub(super) async fn fetch(
     let (fetched, _) = select_ok(addresses.into_iter().map(ask)).await?;
     ensure!(
         authority_id.is_empty() || id_of(Some(&fetched)) == authority_id,
-        "a member sent another CA"
+        "a member sent a different CA than the one that was requested"
     );
     // Never store a CA that this node could not use.
     authority::issue(
@@ -168,7 +168,9 @@ async fn serve_fetch(
         .clone()
         .ok_or_else(|| unavailable("the node does not have the CA yet; retry"))?;
     if fetch.cluster_id != keyring.cluster_id {
-        return Err(reply::failed_precondition("the node is in another cluster"));
+        return Err(reply::failed_precondition(
+            "cannot provide the CA: the responding node is in another cluster",
+        ));
     }
     if !is_converting(&keyring, &started(shared)?.view(), fetch.node_id) {
         confirm_member(shared, from, fetch.node_id).await?;
@@ -202,12 +204,12 @@ async fn confirm_member(shared: &Shared, from: &PeerIdentity, node_id: u64) -> R
 
 /// Returns whether `node_id` may be a member from before the cluster turned TLS on that has not received the CA yet.
 fn is_converting(keyring: &Keyring, view: &MetaView, node_id: u64) -> bool {
-    // This node registers its key once there is a quorum. Until then, its view may lack members.
+    // This node registers its key once there is a quorum. Until then, its view may not list all members.
     let may_be_stale = view.member(keyring.node_id).is_none_or(|me| me.peer_key.is_empty());
-    let lacks_key = view
+    let has_no_key = view
         .member(node_id)
         .map(|member| member.state() != State::Removed && member.peer_key.is_empty());
-    keyring.is_converted && !keyring.has_rotated && lacks_key.unwrap_or(may_be_stale)
+    keyring.is_converted && !keyring.has_rotated && has_no_key.unwrap_or(may_be_stale)
 }
 
 fn started(shared: &Shared) -> Result<&Meta, Rejection> {

@@ -144,7 +144,7 @@ impl World {
                 assert_eq!(
                     id_of(keyring.next_authority.as_ref()),
                     authority_id,
-                    "a holder lacks the CA"
+                    "a holder does not have the CA"
                 );
             }
             Some(Step::Report(report)) => self.sent.push(report),

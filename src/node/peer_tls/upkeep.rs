@@ -1,4 +1,5 @@
-//! The background loops of node TLS. They are level-triggered, so each pass resumes whatever a crash interrupted.
+//! The background loops of TLS between nodes. They renew the certificate, apply changes of members and tokens, and
+//! rotate the CA. Each pass decides from the current state alone, so it resumes whatever a crash interrupted.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,13 +43,14 @@ pub(super) async fn refresh(shared: Arc<Shared>) {
         if let Some(expires) = status.certificate_expires {
             metrics::gauge!("peer_certificate_expiry_timestamp_seconds").set(expires.seconds as f64);
         }
-        if let Some(expires) = status.certificate_expires.filter(|_| needs_renewal)
+        if needs_renewal
+            && let Some(expires) = status.certificate_expires
             && warned.is_none_or(|at| at.elapsed() >= EXPIRY_WARN_INTERVAL)
         {
             let expires = format_time(expires.seconds);
             tracing::warn!(
                 expires,
-                "the certificate in --peer-cert must be renewed, or one of its issuers"
+                "the certificate in --peer-cert must be renewed: it or one of its issuers expires soon"
             );
             warned = Some(Instant::now());
         }
@@ -145,7 +147,7 @@ async fn obtain_authority(shared: &Shared, keyring: Keyring, view: &MetaView, se
             .collect();
         let fetched = sharing::fetch(shared, &keyring, "", addresses.into_iter().collect()).await;
         fetched.map_err(|error| {
-            anyhow!("no member has provided the CA, which the one with the lowest id creates ({error:#})")
+            anyhow!("no member has provided the CA, which is created by the member with the lowest node id ({error:#})")
         })?
     };
     let ca = authority::id(&authority.certificate);
@@ -168,13 +170,11 @@ async fn rotate(shared: &Shared, meta: &Meta, keyring: Keyring, step: Step) -> a
                 .peer_credentials
                 .rotation
                 .as_ref()
-                .is_some_and(|it| it.keep_tokens);
-            let token_secret = keyring
-                .authority
-                .as_ref()
-                .filter(|_| keeps_tokens)
-                .map(token::secret_of)
-                .unwrap_or_default();
+                .is_some_and(|rotation| rotation.keep_tokens);
+            let token_secret = match &keyring.authority {
+                Some(current) if keeps_tokens => token::secret_of(current),
+                _ => Default::default(),
+            };
             shared
                 .store(Keyring {
                     next_authority: Some(Authority {

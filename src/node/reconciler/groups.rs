@@ -1,8 +1,8 @@
 //! Changes the members and the leader of each group that this node leads, as `membership.rs` decides.
 //!
 //! # Contract
-//! Each group has its own loop, so none waits for another. A membership change follows a metadata read barrier,
-//! because a leader with stale metadata would undo the latest move.
+//! Each group has its own loop, so none waits for another. Before it changes the members, the loop waits until this
+//! node's metadata is current, because a leader with stale metadata would undo the latest move.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use super::{
 /// leader before it receives the metadata that makes it the preferred leader. Without this minimum, it would transfer
 /// the leadership straight back.
 const TENURE_MIN: Duration = Duration::from_secs(3);
-/// The same while starved, when a new leader's cold cache costs more than uneven leaders do.
+/// The minimum while the node is starved of CPU. Then a new leader's cold cache costs more than uneven leaders do.
 const STARVED_TENURE_MIN: Duration = Duration::from_secs(60);
 /// A replica that has not responded to its leader for this long is not ready.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -88,7 +88,7 @@ async fn lead(ctx: &ReconcilerContext, group: &Group) {
             Ok(Pass::Waiting) => pace.wait(false).await,
             Ok(Pass::Settled) => {
                 pace.rest(async { drop(leadership.changed().await) }, next_tick(REST_MAX))
-                    .await
+                    .await;
             }
             Err(error) => {
                 tracing::info!(group = group.id(), %error, "group reconciliation failed; will retry");
@@ -165,7 +165,8 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
                 require_applied(peer, &report.groups, group.id(), applied)?;
                 *since = Instant::now();
             }
-            // A drain of the peer either sees the announcement, or has reached this node's metadata by now.
+            // Announce the transfer before checking the peer's state. A concurrent drain of the peer then either sees
+            // the announcement and waits, or is already visible in this node's metadata.
             let _announced = ctx.control.announce_transfer(peer);
             if situation.willing.contains(&peer) && ctx.meta.view().state_of(peer) != State::Active {
                 return Ok(Pass::Waiting);
@@ -210,7 +211,8 @@ fn meta_voters(ctx: &ReconcilerContext, view: &MetaView, status: &GroupStatus, r
     )
 }
 
-/// Returns `None` if this node does not lead the group, the voters are changing, or the metadata lacks the group.
+/// Returns `None` if this node does not lead the group, the voters are changing, or the metadata does not list the
+/// group.
 fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situation> {
     let view = ctx.meta.view();
     let status = group.status();

@@ -1,12 +1,13 @@
-//! Decides a leader's next step towards the planned members and the preferred leader of its group. Pure.
+//! Decides a leader's next step towards the planned members and the preferred leader of its group. It does no I/O:
+//! `groups.rs` collects the facts and performs the step.
 //!
 //! # Contract
 //! - A new replica is a learner until it has caught up. It then replaces the old voter in one joint change, so the
 //!   group never has an extra voter, unless its only voter is being replaced.
 //! - The voters change only if a majority of the new ones is caught up. Otherwise the group could not even commit a
 //!   reversal of the change.
-//! - A change of leader restarts all snapshots. So only a leader that must not lead hands over during one, and an
-//!   outgoing leader hands over only to a voter that remains.
+//! - A change of leader restarts all snapshot transfers. So while a snapshot is being sent, leadership moves only if
+//!   the leader must not lead. A leader that is leaving the group hands over only to a voter that stays.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +39,7 @@ pub(super) struct Situation {
     pub willing: Nodes,
     /// The nodes that were removed from the cluster.
     pub removed: Nodes,
-    /// Whether the leader has to hand over at once.
+    /// Whether the leader has to hand over immediately.
     pub must_not_lead: bool,
     /// Whether the leader's node is leaving the cluster.
     pub is_leaving: bool,
@@ -116,7 +117,8 @@ impl Situation {
             let last = next.pop_last()?;
             next.extend([me, *next.first().unwrap_or(&last)]);
         }
-        let has_quorum = next.intersection(&self.ready).count() > next.len() / 2;
+        let has_quorum =
+            next.intersection(&self.ready).count() > next.len() / 2 || planted!(VotersWithoutReadyMajority);
         (next != voters && has_quorum).then_some(Step::SetVoters(next))
     }
 
@@ -209,6 +211,8 @@ mod tests {
         assert_eq!(step(&led(OLD, &[], &[1, 2], &[1, 2])), Some(SetVoters([1, 2].into())));
         assert_eq!(step(&led(OLD, &[], &[], ALL)), None);
     }
+
+    bristlecone_runtime::must_detect!(the_new_voters_need_a_ready_majority, VotersWithoutReadyMajority);
 
     #[test]
     fn a_removed_node_is_dropped_at_once_and_is_never_promoted() {

@@ -1,9 +1,13 @@
 //! Plans moves and splits and follows their progress, while this node leads the meta group.
 //!
+//! Each pass collects the members' status reports, asks `metadata::placement` what should change, and writes the result
+//! to the metadata. The shards' leaders then carry it out (`groups.rs` and `splits.rs`).
+//!
 //! # Contract
 //! Progress is judged here and not by the shard's leader, so a move counts as stuck even if that leader keeps changing.
-//! The progress of a rebuild delay is saved in the metadata. All other times are kept in memory only. A new meta leader
-//! starts them over, so it acts late and never early.
+//! The replicas of a silent member are rebuilt elsewhere after a delay, and the elapsed part of that delay is saved in
+//! the metadata. All other timers are kept in memory only. A new meta leader restarts them, so it may act late, but
+//! never early.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -103,7 +107,7 @@ struct Planner {
     observed: Observed,
     /// The members that were not presumed down when the latest reports were requested.
     alive: BTreeSet<u64>,
-    /// Until when those reports will do, if they showed that nothing needs to change or is changing.
+    /// Until when those reports can be reused, if they showed that nothing needs to change or is changing.
     quiet_until: Option<Instant>,
     /// The state of each member, and whether it is alive and live.
     members: Vec<(u64, i32, bool, bool)>,
@@ -304,7 +308,11 @@ impl Silences {
         };
         for (node, silence) in silent.iter_mut() {
             // A member starts over if it was heard while this node may not have been watching.
-            let before = self.counted.get(node).filter(|_| self.was_calm || *silence >= elapsed);
+            let before = if self.was_calm || *silence >= elapsed {
+                self.counted.get(node)
+            } else {
+                None
+            };
             // The member may have been heard since its silence was saved.
             let inherited = Duration::from_secs(saved.get(node).copied().unwrap_or(0)).min(*silence);
             *silence = before
@@ -349,17 +357,18 @@ impl Progress {
         let sent = status.snapshot.map_or(self.sent, |snapshot| snapshot.sent_bytes);
         let lag = status.lag.unwrap_or(u64::MAX);
         self.restarts += u32::from(sent < self.sent);
-        if lag < self.lag_min
-            || sent
-                > if self.restarts > RESTARTS_MAX {
-                    self.sent_max
-                } else {
-                    self.sent
-                }
-        {
+        let sent_before = if self.restarts > RESTARTS_MAX {
+            self.sent_max
+        } else {
+            self.sent
+        };
+        if lag < self.lag_min || sent > sent_before {
             self.advanced_at = Instant::now();
         }
-        (self.sent, self.sent_max, self.lag_min) = (sent, self.sent_max.max(sent), self.lag_min.min(lag));
+        self.sent = sent;
+        self.sent_max = self.sent_max.max(sent);
+        self.lag_min = self.lag_min.min(lag);
+
         let idle_seconds = self.advanced_at.elapsed().as_secs();
         let is_stuck = idle_seconds >= IDLE_MAX.as_secs() + sent / INSTALL_BYTES_PER_SECOND;
         self.status = MoveStatus {

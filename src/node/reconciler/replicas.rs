@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! A replica is deleted only if the metadata does not assign it, and a current leader of its group does not list it.
-//! Both halves of a split are therefore kept until the map has them.
+//! After a split, the replicas of both the parent and the child are therefore kept until the shard map lists the child.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use bristlecone_proto::raft::GroupStatus;
 use bristlecone_proto::record::Shard;
 use bristlecone_raft::{Error, Group};
 use bristlecone_runtime::next_tick;
+use bristlecone_runtime::planted;
 use tokio::time::Instant;
 
 use super::{Pace, REPORT_TIMEOUT, REST_MAX, ReconcilerContext};
@@ -124,7 +125,8 @@ async fn remove_dropped(ctx: &ReconcilerContext, unassigned: &mut BTreeMap<u64, 
 fn is_dropped(me: u64, shard: &Shard, own: &GroupStatus, leader: Option<&GroupStatus>) -> bool {
     // A deposed leader may not know that this replica was added. Terms do not tell, because a dropped replica may
     // have campaigned.
-    let current = leader.filter(|leader| leader.applied_index >= own.applied_index);
+    let current =
+        leader.filter(|leader| leader.applied_index >= own.applied_index || planted!(ReplicaDeletedOnStaleReport));
     !is_assigned(shard, me)
         && shard.current_split.is_none()
         && current.is_some_and(|led| !led.voters.contains(&me) && !led.learners.contains(&me))
@@ -165,4 +167,9 @@ mod tests {
         assert!(!is_dropped(5, &splitting, &own(9), Some(&leader)));
         assert!(!is_dropped(5, &shard, &own(10), Some(&leader)));
     }
+
+    bristlecone_runtime::must_detect!(
+        a_replica_is_deleted_only_if_both_the_metadata_and_a_current_leader_have_dropped_it,
+        ReplicaDeletedOnStaleReport
+    );
 }

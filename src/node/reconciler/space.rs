@@ -1,4 +1,6 @@
-//! Tells the shards how much room their disks have, and tells all nodes what each namespace uses.
+//! Two background loops that track storage. One measures this node's disk, and tells each shard how much room a quorum
+//! of its replicas has, so that the shard can reject work in time. The other sends each namespace's usage to all
+//! members, which need it to enforce quotas.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +61,7 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
         quotas.set_rooms(
             rooms,
             view.namespaces()
-                .filter(|it| it.record.name != SYSTEM_NAMESPACE && !it.is_deleted())
+                .filter(|entry| entry.record.name != SYSTEM_NAMESPACE && !entry.is_deleted())
                 .count(),
         );
 
@@ -78,7 +80,11 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
             peak_bytes = Some(stored);
             compact_at.get_or_insert(Instant::now() + COMPACTION_DELAY);
         }
-        peak_bytes = peak_bytes.filter(|_| mine < Room::AMPLE).map(|peak| stored.max(peak));
+        peak_bytes = if mine < Room::AMPLE {
+            peak_bytes.map(|peak| stored.max(peak))
+        } else {
+            None
+        };
         if compact_at.take_if(|at| *at <= Instant::now()).is_some() {
             let store = Arc::clone(&ctx.shard_context.store);
             let blocker = tasks.clone();
@@ -103,13 +109,15 @@ pub(crate) fn has_room(ctx: &ReconcilerContext, node: u64) -> bool {
 /// Returns the room that a quorum of `voters` has. If fewer are live, it is the least room among them.
 fn room_of_quorum(ctx: &ReconcilerContext, voters: &[u64]) -> Room {
     let room = |node: u64| {
-        if node == ctx.me {
+        if is_disk_hung(ctx, node) {
+            None
+        } else if node == ctx.me {
             Some(ctx.disk.room())
         } else {
             ctx.clocks.room_of(node)
         }
     };
-    let room = |node: u64| room(node).filter(|_| !is_disk_hung(ctx, node));
+
     let mut rooms: Vec<Room> = voters.iter().copied().filter_map(room).collect();
     rooms.sort_unstable_by(|one, other| other.cmp(one));
     rooms
@@ -131,6 +139,7 @@ pub(super) async fn report_usage(ctx: Arc<ReconcilerContext>) {
         was_urgent = timeout_at(next_tick(REPORT_INTERVAL), quotas.report_is_urgent())
             .await
             .is_ok();
+
         let view = ctx.meta.view();
         let all = Instant::now() >= complete_at;
         if all {

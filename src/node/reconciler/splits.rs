@@ -1,8 +1,9 @@
-//! Carries out the splits that the metadata intends, and publishes them.
+//! Performs the shard splits that are planned in the metadata, and then records the result in the shard map.
 //!
 //! # Contract
-//! Each step follows from the intent and the local replica alone, so any later leader of the shard or of the metadata
-//! continues a split. The shard's leader publishes it, because a replica that has applied the split is the proof.
+//! Each step depends only on the planned split (the *intent*) and on the local replica, so a split continues after any
+//! change of leader. The shard's leader updates the map only once its own replica has applied the split, which proves
+//! that the split is committed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +26,8 @@ pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
         let local = view.shards().filter(|shard| ctx.groups.group(shard.group_id).is_some());
         let intents: Vec<(&Shard, Split)> = local.filter_map(|shard| Some((&**shard, intent(shard)?))).collect();
         let children: BTreeSet<u64> = intents.iter().map(|(_, split)| split.child).collect();
-        // The child waits for a flush on a quorum. This one leaves little to do for that, while the shard still serves.
+        // The child cannot serve until a quorum has flushed its state store. Flushing now, while the parent still
+        // serves, makes that later flush short.
         if children.is_subset(&flushed_for) || flush(&ctx).await {
             flushed_for = children;
         }

@@ -59,7 +59,8 @@ impl ArchivalFlags {
         };
         ensure!(
             !data_dir.is_some_and(|data_dir| options.is_default_in(data_dir)),
-            "--archival-uri is inside the data directory, which is erased when a node is replaced; use another"
+            "--archival-uri is inside the data directory, which is erased when a node is replaced; choose a location \
+             outside it"
         );
         Ok(options)
     }

@@ -180,7 +180,10 @@ impl ServerBuilder {
 
     /// Presents the certificate and key in these PEM files to the collector.
     pub fn otlp_cert(self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        self.with(|settings| (settings.otlp_cert, settings.otlp_key) = (Some(cert.into()), Some(key.into())))
+        self.with(|settings| {
+            settings.otlp_cert = Some(cert.into());
+            settings.otlp_key = Some(key.into());
+        })
     }
 
     /// Creates a new cluster if the data directory is empty.

@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use bristlecone_api::auth::{AuditLog, BuiltinClaimMapper};
-use bristlecone_base::config::{self, Problem, Severity, is_special};
+use bristlecone_base::config_file::is_special;
 use bristlecone_base::tls::ServerTls;
+use bristlecone_config::{self as config, Problem, Severity};
 use bristlecone_proto::node::FileProblems;
 use tracing::Dispatch;
 use tracing::level_filters::LevelFilter;
@@ -86,13 +87,19 @@ impl Settings {
     /// Checks the certificates, keys, tokens, auth configuration and audit log, blocking the calling thread. Returns
     /// each file with its problems. Only the first error in a file is found.
     pub fn check_files(&self) -> Vec<(PathBuf, Vec<Problem>)> {
-        let mut checked = self
-            .tls_options()
-            .ok()
-            .flatten()
-            .as_ref()
-            .map(ServerTls::check)
-            .unwrap_or_default();
+        let mut checked = Vec::new();
+        let tls = self.tls_options().ok().flatten();
+        for (path, outcome) in tls.iter().flat_map(ServerTls::check) {
+            let problems = match outcome {
+                Ok(warnings) => warnings
+                    .iter()
+                    .map(|text| Problem::new(Severity::Warning, None, "", text))
+                    .collect(),
+                Err(error) => vec![Problem::new(Severity::Error, None, "", format_args!("{error:#}"))],
+            };
+            checked.push((path, problems));
+        }
+
         let peer_tls = self.peer_tls_options().ok().flatten();
         let others = [
             peer_tls.as_ref().and_then(PeerTlsOptions::check),
@@ -126,7 +133,11 @@ impl Settings {
         let mut has_pipe = false;
         let mut clear = |group: &mut [&mut Option<PathBuf>]| {
             let is_cleared = group.iter().any(|path| path.as_deref().is_some_and(is_special));
-            group.iter_mut().filter(|_| is_cleared).for_each(|path| **path = None);
+            if is_cleared {
+                for path in group {
+                    **path = None;
+                }
+            }
             has_pipe |= is_cleared;
             is_cleared
         };

@@ -8,7 +8,7 @@ use bristlecone_proto::time::{Units, duration, parse_duration};
 
 use crate::RequestedNamespace;
 use bristlecone_api::frontend::{check_namespace_name, check_retention, check_search_attribute_name, max_of_type};
-use bristlecone_base::config::Settings;
+use bristlecone_config::Settings;
 use bristlecone_query as query;
 
 impl RequestedNamespace {

@@ -13,11 +13,12 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_api::console::ConsoleOptions;
-use bristlecone_base::config;
+use bristlecone_base::config_file::read_file;
 use bristlecone_base::listen::host_of;
 use bristlecone_base::memory::Plan;
 use bristlecone_base::tls::{ClientAuth, TlsOptions, TlsVersion};
 use bristlecone_base::traces::{Protocol, TraceOptions};
+use bristlecone_config as config;
 use bristlecone_objects::Keys;
 use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::time::{Units, parse_duration};
@@ -64,8 +65,8 @@ pub struct Settings {
     /// its port on the --advertise host].
     #[arg(long, env = "BRISTLECONE_INTERNAL_ADVERTISE", value_name = "HOST:PORT")]
     pub(super) internal_advertise: Option<String>,
-    /// Create a new cluster on this node. With --join, do so only if every seed responds that it has none. Ignored if
-    /// the data directory is already initialized [default: false].
+    /// Create a new cluster on this node. With --join, do so only if every listed node responds that it is not in a
+    /// cluster. Ignored if the data directory is already initialized [default: false].
     #[arg(
         long,
         env = "BRISTLECONE_BOOTSTRAP",
@@ -75,8 +76,9 @@ pub struct Settings {
         require_equals = true
     )]
     pub(super) bootstrap: Option<bool>,
-    /// Create a new cluster together with the nodes in --join, once there are at least N and all of them respond that
-    /// they have none. If one has a cluster, join it. Use the same value on every node.
+    /// Create a new cluster together with the nodes in --join, once at least N nodes are running and all respond that
+    /// they are not in a cluster. If any of them is in a cluster, join that cluster instead. Use the same value on
+    /// every node.
     #[arg(long, env = "BRISTLECONE_BOOTSTRAP_EXPECT", value_name = "N")]
     pub(super) bootstrap_expect: Option<u32>,
     /// Number of shards that a new cluster starts with, for tests and benchmarks. Shards split by themselves.
@@ -89,15 +91,18 @@ pub struct Settings {
     /// may include this node, and a name may have several addresses.
     #[arg(long, env = "BRISTLECONE_JOIN", value_delimiter = ',', value_name = "HOST:PORT,...")]
     pub(super) join: Option<Vec<String>>,
-    /// Follow the continuous backup at this URI, instead of creating a cluster, until `bristlecone standby promote`.
-    /// --bootstrap-expect and --join name the standby's own nodes. A member of a cluster ignores this.
+    /// Run as a standby: keep loading the continuous backup at this URI, and serve no clients until `bristlecone
+    /// standby promote`. Use --bootstrap-expect and --join to name the standby's own nodes. Ignored if the node is
+    /// already a member of a cluster.
     #[arg(long, env = "BRISTLECONE_STANDBY_OF", value_name = "URI")]
     pub(super) standby_of: Option<String>,
-    /// The id of the cluster to follow [default: the only one at that URI that has not been replaced].
+    /// Id of the cluster whose backup the standby follows [default: the only cluster at --standby-of that has not been
+    /// replaced].
     #[arg(long, env = "BRISTLECONE_STANDBY_CLUSTER_ID", value_name = "ID")]
     pub(super) standby_cluster_id: Option<String>,
-    /// How long a node with an empty data directory waits before it replaces a silent member that has its name, such
-    /// as 5m, or "never" [default: 30s].
+    /// If this node starts with an empty data directory and a member with the same name does not respond, wait this
+    /// long, then permanently remove that member and join in its place. A duration such as 5m, or "never" [default:
+    /// 30s].
     #[arg(long, env = "BRISTLECONE_REPLACE_AFTER", value_name = "DURATION")]
     replace_after: Option<String>,
     /// Where the node runs, such as region=west,zone=a. The replicas of each shard are spread over regions and zones.
@@ -110,8 +115,8 @@ pub struct Settings {
     )]
     locality: Option<Vec<String>>,
     /// Namespaces to create at every start if they are missing, each with an optional retention and search attributes,
-    /// such as `orders:7d:CustomerId=Keyword:Total=Double`. An existing namespace gets the retention and the missing
-    /// attributes. Give every node the same list.
+    /// such as `orders:7d:CustomerId=Keyword:Total=Double`. If a namespace exists, its retention is set to the given
+    /// value and missing attributes are added. Give every node the same list.
     #[arg(
         long,
         env = "BRISTLECONE_NAMESPACES",
@@ -133,10 +138,10 @@ pub struct Settings {
         require_equals = true
     )]
     no_http: Option<bool>,
-    /// Port for the web console, which has the API's TLS and authorization [default: disabled].
+    /// Port for the web console, which uses the same TLS and authorization as the API [default: disabled].
     #[arg(long, env = "BRISTLECONE_UI_PORT", value_name = "PORT")]
     pub(super) ui_port: Option<u16>,
-    /// IP address for the web console [default: that of --listen].
+    /// IP address for the web console [default: the --listen host].
     #[arg(long, env = "BRISTLECONE_UI_IP", value_name = "IP")]
     pub(super) ui_ip: Option<String>,
     /// Path below which the web console is served, such as /temporal behind a proxy [default: /].
@@ -148,7 +153,8 @@ pub struct Settings {
     /// What browsers send to the codec server to identify the user: cookies, token, or both [default: nothing].
     #[arg(long, env = "BRISTLECONE_UI_CODEC_AUTH", value_name = "METHOD,...")]
     pub(super) ui_codec_auth: Option<String>,
-    /// Do not serve the web console, even if the file or a variable sets --ui-port [default: false].
+    /// Do not serve the web console, even if the configuration file or an environment variable sets --ui-port [default:
+    /// false].
     #[arg(
         long,
         env = "BRISTLECONE_HEADLESS",
@@ -169,10 +175,10 @@ pub struct Settings {
     /// Protocol of the collector [default: grpc].
     #[arg(long, env = "BRISTLECONE_OTLP_PROTOCOL", value_enum, value_name = "PROTOCOL")]
     pub(super) otlp_protocol: Option<Protocol>,
-    /// Share of the requests without a trace context that are traced, from 0 to 1 [default: 1].
+    /// Fraction of requests to trace, from 0 to 1. Applies only to requests without a trace context [default: 1].
     #[arg(long, env = "BRISTLECONE_OTLP_SAMPLE_RATIO", value_name = "RATIO")]
     pub(super) otlp_sample_ratio: Option<f64>,
-    /// Trace no further requests while the node produces more spans per second than this [default: 2000].
+    /// Stop tracing new requests while the node produces more spans per second than this [default: 2000].
     #[arg(long, env = "BRISTLECONE_OTLP_SPANS_PER_SECOND", value_name = "N")]
     pub(super) otlp_spans_per_second: Option<u32>,
     /// Service name in traces [default: bristlecone].
@@ -206,11 +212,11 @@ pub struct Settings {
     /// copy elsewhere. It is read at startup [default: backups are not encrypted].
     #[arg(long, env = "BRISTLECONE_BACKUP_KEY_FILE", value_name = "FILE")]
     pub(super) backup_key_file: Option<PathBuf>,
-    /// Where namespaces archive to unless they name a URI: s3://, gs://, az:// or file://. A directory must be shared
-    /// by all nodes [default: the directory bristlecone-archive next to --data-dir].
+    /// Archive location for namespaces that do not set their own: s3://, gs://, az:// or file://. A directory must be
+    /// shared by all nodes [default: the directory bristlecone-archive next to --data-dir].
     #[arg(long, env = "BRISTLECONE_ARCHIVAL_URI", value_name = "URI")]
     pub(super) archival_uri: Option<String>,
-    /// URIs at or below which namespaces may archive, in addition to --archival-uri.
+    /// URI prefixes that namespaces may use as their archive location, in addition to --archival-uri.
     #[arg(
         long,
         env = "BRISTLECONE_ARCHIVAL_ALLOW",
@@ -256,7 +262,8 @@ pub struct Settings {
     )]
     test_feature_level: Option<bool>,
     /// Turn on TLS between nodes with the built-in CA. Give every node the same token, such as one from `cluster token
-    /// generate`. Other users can see this flag, so prefer the variable or --join-token-file [default: no node TLS].
+    /// generate`. Other users of this machine can see command-line flags, so prefer the environment variable or
+    /// --join-token-file [default: no node TLS].
     #[arg(
         long,
         env = "BRISTLECONE_JOIN_TOKEN",
@@ -268,8 +275,8 @@ pub struct Settings {
     /// File with the join token. Reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_JOIN_TOKEN_FILE", value_name = "FILE")]
     pub(super) join_token_file: Option<PathBuf>,
-    /// Turn on TLS between nodes with an external certificate: a PEM file with it and any intermediate certificates.
-    /// Reloaded when it changes.
+    /// Turn on TLS between nodes with an external certificate: a PEM file with the certificate and any intermediate
+    /// certificates. Reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_PEER_CERT", value_name = "FILE")]
     pub(super) peer_cert: Option<PathBuf>,
     /// PEM file with the private key of --peer-cert. Reloaded when it changes.
@@ -284,12 +291,13 @@ pub struct Settings {
     /// Log level: trace, debug, info, warn, error, off, or a list of filter directives [default: info].
     #[arg(long, env = "BRISTLECONE_LOG_LEVEL", value_name = "LEVEL")]
     pub(super) log_level: Option<String>,
-    /// File to append audit records to, as JSON lines. It is reopened on SIGHUP [default: audit.log in the data
-    /// directory and the node's log, with authorization or --insecure].
+    /// File to append audit records to, as JSON lines. It is reopened on SIGHUP [default: with authorization or
+    /// --insecure, records go to audit.log in the data directory and to the node's log].
     #[arg(long, env = "BRISTLECONE_AUDIT_LOG", value_name = "FILE")]
     pub(super) audit_log: Option<PathBuf>,
-    /// Size of the audit log with its rotated files, such as 10GiB. It turns the log on even without authorization.
-    /// With 0, the data directory has no audit log [default: 1GiB, but --audit-log is not rotated].
+    /// Maximum size of the audit log including its rotated files, such as 10GiB. Setting a size turns the log on even
+    /// without authorization. With 0, no audit log is written to the data directory [default: 1GiB, or no rotation if
+    /// --audit-log is set].
     #[arg(long, env = "BRISTLECONE_AUDIT_LOG_SIZE", value_name = "SIZE")]
     pub(super) audit_log_size: Option<String>,
     /// Log format [default: pretty].
@@ -330,8 +338,8 @@ pub struct Settings {
         require_equals = true
     )]
     metrics_insecure: Option<bool>,
-    /// Allow listening on non-loopback addresses without TLS, authorization or node TLS. It turns none of them off
-    /// [default: false].
+    /// Allow listening on non-loopback addresses without TLS, authorization or node TLS. Any of these that you have
+    /// configured stays on [default: false].
     #[arg(
         long,
         env = "BRISTLECONE_INSECURE",
@@ -361,7 +369,7 @@ impl Settings {
     /// # Errors
     /// The file cannot be read, or has an invalid setting.
     pub fn from_file(path: &Path) -> anyhow::Result<Self> {
-        let text = config::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
+        let text = read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
         let parsed = toml::from_str(&text).map_err(|mut error: toml::de::Error| {
             // The message quotes the offending line, which must not reveal a token.
             let offset = error
@@ -394,8 +402,8 @@ impl Settings {
             otlp_spans_per_second otlp_service_name otlp_headers_file otlp_ca otlp_cert otlp_key auth_config
             admin_key_file backup_key_file archival_uri archival_allow archival_default archival_key_file memory_limit
             shutdown_delay feature_level_max join_token join_token_file peer_cert peer_key peer_ca peer_name log_level
-            audit_log audit_log_size log_format set dynamic_config tls_dir tls_cert tls_key tls_client_ca tls_client_auth
-            tls_min_version metrics_insecure insecure test_feature_level
+            audit_log audit_log_size log_format set dynamic_config tls_dir tls_cert tls_key tls_client_ca
+            tls_client_auth tls_min_version metrics_insecure insecure test_feature_level
         }
     }
 
@@ -699,7 +707,7 @@ fn memory_plan(limit: Option<&str>) -> anyhow::Result<Plan> {
             if let Some(cgroup_bytes) = cgroup.filter(|cgroup| *cgroup < bytes) {
                 tracing::warn!(
                     cgroup_bytes,
-                    "--memory-limit {text} exceeds the control group's limit; using that"
+                    "--memory-limit {text} exceeds the control group's limit; using the control group's limit instead"
                 );
                 return plan(cgroup_bytes).context("the control group's memory limit");
             }

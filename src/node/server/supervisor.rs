@@ -1,10 +1,10 @@
 //! The task that owns a node, from its start until its resources are released.
 //!
 //! # Contract
-//! The supervisor publishes the fields of [`Progress`] in order, and skips only `running`. It never ends early, so no
-//! future that a caller drops can leave a node half stopped. When the node must restart to repair its state store, or
-//! after a write to a full disk, the supervisor releases its resources, clears `running`, and starts it again on the
-//! same ports.
+//! The supervisor publishes the fields of [`Progress`] in order, except that `running` is never set if startup fails.
+//! It never ends early, so no future that a caller drops can leave a node half stopped. When the node must restart to
+//! repair its state store, or after a write to a full disk, the supervisor releases its resources, clears `running`,
+//! and starts it again on the same ports.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
@@ -12,8 +12,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bristlecone_api::auth::Guard;
-use bristlecone_base::config::DynamicConfig;
 use bristlecone_base::node_health::Health;
+use bristlecone_config::DynamicConfig;
 use bristlecone_runtime::panic_message;
 use futures::FutureExt;
 use tokio::sync::watch;
@@ -57,7 +57,7 @@ pub(super) struct Running {
 /// Receives the cause of a requested stop, for the log.
 pub(super) type StopRequests = watch::Receiver<Option<&'static str>>;
 
-/// How one start of a node has ended, unless it failed for good.
+/// How one start of a node has ended, unless it failed permanently.
 enum Life {
     Stopped,
     Restart(Restart),
@@ -70,7 +70,10 @@ pub(super) async fn supervise(mut config: NodeConfig, stop: StopRequests, progre
     let mut has_run = false;
     let (outcome, resources) = loop {
         let resources = Resources::default();
-        progress.send_modify(|progress| (progress.health, progress.running) = (resources.health(), None));
+        progress.send_modify(|progress| {
+            progress.health = resources.health();
+            progress.running = None;
+        });
         let life = AssertUnwindSafe(Box::pin(live(config.clone(), &resources, stop.clone(), &progress)));
         let life = life.catch_unwind().await;
         let life = life.map_err(|panic| Error::Failed(format!("the node panicked: {}", panic_message(&*panic))));

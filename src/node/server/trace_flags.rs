@@ -42,10 +42,10 @@ pub struct TraceFlags {
     /// Protocol of the collector [default: grpc].
     #[arg(long, value_enum, value_name = "PROTOCOL")]
     pub otlp_protocol: Option<Protocol>,
-    /// Share of the requests without a trace context that are traced, from 0 to 1 [default: 1].
+    /// Fraction of requests to trace, from 0 to 1. Applies only to requests without a trace context [default: 1].
     #[arg(long, value_name = "RATIO")]
     pub otlp_sample_ratio: Option<f64>,
-    /// Trace no further requests while the node produces more spans per second than this [default: 2000].
+    /// Stop tracing new requests while the node produces more spans per second than this [default: 2000].
     #[arg(long, value_name = "N")]
     pub otlp_spans_per_second: Option<u32>,
     /// Service name in traces [default: bristlecone].

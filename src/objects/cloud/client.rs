@@ -154,9 +154,11 @@ fn without_key(error: &object_store::Error, settings: &Settings) -> String {
 
 /// Returns the endpoint with the bucket in its host name, if the operator asked for that style.
 fn virtual_host(settings: &Settings) -> Option<String> {
-    let endpoint = settings
-        .get("endpoint")
-        .filter(|_| settings.is_on("virtual_hosted_style_request"))?;
+    if !settings.is_on("virtual_hosted_style_request") {
+        return None;
+    }
+
+    let endpoint = settings.get("endpoint")?;
     let mut url = Url::parse(endpoint).ok()?;
     let host = format!("{}.{}", settings.uri.bucket(), url.host_str()?);
     url.set_host(Some(&host)).ok()?;

@@ -1,4 +1,4 @@
-//! Turns the errors of `object_store` into ours, with a remedy.
+//! Converts the errors of the `object_store` crate into our own, and adds what the operator can do about each.
 
 use http::StatusCode;
 

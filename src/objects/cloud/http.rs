@@ -1,4 +1,4 @@
-//! The HTTP client under `object_store`.
+//! The HTTP client through which the `object_store` crate sends its requests.
 //!
 //! # Contract
 //! - It uses our own TLS configuration, because no cryptography is installed as the process's default.

@@ -21,13 +21,11 @@ use tokio::sync::Mutex;
 
 use self::client::Client;
 use self::settings::Settings;
-use super::backend::{Attempt, Backend, DIRS_MAX, Download};
+use super::backend::{Attempt, Backend, DIRS_MAX, Download, PAGE_OBJECTS};
 use super::{BlobUri, Error, Object, Scheme};
 
 /// How old a client must be to be replaced after a failure that new credential or CA files could cure.
 const CLIENT_AGE_MIN: Duration = Duration::from_secs(10);
-/// The most entries that all three clouds return for one listing request.
-const PAGE_ENTRIES_MAX: usize = 1000;
 
 /// One bucket.
 pub(super) struct Cloud {
@@ -146,7 +144,7 @@ impl Backend for Cloud {
     fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>, limit: usize) -> Attempt<'a, Vec<Object>> {
         Box::pin(async move {
             // One more than the limit, to see whether the last entry is a folder.
-            let max_keys = Some(PAGE_ENTRIES_MAX.min(limit + 1));
+            let max_keys = Some(PAGE_OBJECTS.min(limit + 1));
             let offset = after.and_then(just_before).filter(|offset| offset.as_str() > prefix);
             // Without an offset, SeaweedFS returns a page token that repeats or skips objects. `!` precedes every key.
             let offset = offset.or_else(|| (self.settings.uri.scheme() != Scheme::Azure).then(|| format!("{prefix}!")));
@@ -234,8 +232,8 @@ fn append(objects: &mut Vec<Object>, entry: &ObjectMeta) -> Result<(), Error> {
     } else if entry.size > 0 {
         let last = objects.last().map_or("", |last| last.key.as_str());
         return Err(Error::Invalid(format!(
-            "the server does not list objects in order: {key:?} follows {last:?}; move away the one that Bristlecone \
-             did not write or, on Azure, use an account without a hierarchical namespace"
+            "the server does not list objects in order: {key:?} follows {last:?}; move away the object that \
+             Bristlecone did not write or, on Azure, use an account without a hierarchical namespace"
         )));
     }
     Ok(())

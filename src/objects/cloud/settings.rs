@@ -1,7 +1,8 @@
 //! The environment variables that say how to reach a bucket.
 //!
 //! Only the variables listed here are read, as `docs/operate/object-storage.md` says. A URI with `?env=NAME` reads
-//! them with the prefix `NAME_` instead, and inherits none, so one server's keys are never sent to another.
+//! them with the prefix `NAME_` instead, and ignores the variables without that prefix. This way, one server's keys are
+//! never sent to another server.
 
 use std::collections::BTreeMap;
 
@@ -134,7 +135,9 @@ impl Settings {
         }
         settings.check_named_environment()?;
         // Falling back to the machine's role would act under another identity than the operator chose.
-        if let Some(variable) = unsupported.filter(|_| !settings.has_credentials()) {
+        if let Some(variable) = unsupported
+            && !settings.has_credentials()
+        {
             return Err(Error::Invalid(format!(
                 "{variable} is not supported; {}",
                 settings.how_to_authenticate()
@@ -209,7 +212,7 @@ impl Settings {
         }
         if self.values.is_empty() {
             return Err(Error::Invalid(format!(
-                "none of its variables is set; {}",
+                "none of the environment variables that its ?env= option selects is set; {}",
                 self.how_to_authenticate()
             )));
         }

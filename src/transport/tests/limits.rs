@@ -138,10 +138,8 @@ async fn offers_leave_half_of_the_queue_to_calls() {
     let offer = || Notice {
         kind: Some(notice::Kind::Offer(Default::default())),
     };
-    assert_eq!(
-        (0..frames_max).filter(|_| one.peers.notify(2, offer()).is_ok()).count(),
-        frames_max / 2
-    );
+    let outcomes = (0..frames_max).map(|_| one.peers.notify(2, offer()));
+    assert_eq!(outcomes.filter(Result::is_ok).count(), frames_max / 2);
     assert!(one.peers.call(2, read("queued", 0), TIMEOUT).now_or_never().is_none());
 }
 

@@ -5,7 +5,7 @@ use tokio::time::sleep;
 
 use super::*;
 
-/// Returns three nodes, of which 1 cannot reach 2. Node 3 tells node 1 that it lacks connections to `unconnected`.
+/// Returns three nodes, of which 1 cannot reach 2. Node 3 tells node 1 that it has no connections to `unconnected`.
 async fn triangle(model: &Model, unconnected: &[u64]) -> [Node; 3] {
     let net = Net::Model(model.clone());
     let (one, two) = pair(&net).await;

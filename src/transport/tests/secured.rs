@@ -58,10 +58,8 @@ over_both!(
     members_exchange_large_messages_until_the_ca_is_dropped,
     async |net: Net| {
         let ca = authority::create().expect("a CA");
-        let ((one, _), (two, tls)) = (
-            start(&net, 1, member(&ca, 1, &[])).await,
-            start(&net, 2, member(&ca, 2, &[])).await,
-        );
+        let (one, _) = start(&net, 1, member(&ca, 1, &[])).await;
+        let (two, tls) = start(&net, 2, member(&ca, 2, &[])).await;
         let response = one
             .add_peer(&two)
             .peers
@@ -86,10 +84,8 @@ over_both!(
 async fn dropping_a_ca_loses_no_notice_that_was_written() {
     let net = Net::Model(Model::new(7));
     let ca = authority::create().expect("a CA");
-    let ((one, _), (two, tls)) = (
-        start(&net, 1, member(&ca, 1, &[])).await,
-        start(&net, 2, member(&ca, 2, &[])).await,
-    );
+    let (one, _) = start(&net, 1, member(&ca, 1, &[])).await;
+    let (two, tls) = start(&net, 2, member(&ca, 2, &[])).await;
     one.add_peer(&two).ask(2, "connect").await.expect("served");
     tls.update(member(&authority::create().expect("a CA"), 2, &[]));
     one.peers.notify(2, hint(1)).expect("queued");
@@ -143,10 +139,8 @@ over_both!(a_token_never_makes_its_holder_a_member, async |net: Net| {
 async fn a_flood_of_handshakes_is_limited_and_does_not_keep_members_out() {
     let net = Net::Model(Model::new(7));
     let ca = authority::create().expect("a CA");
-    let ((one, _), (two, _)) = (
-        start(&net, 1, member(&ca, 1, &[])).await,
-        start(&net, 2, member(&ca, 2, &[])).await,
-    );
+    let (one, _) = start(&net, 1, member(&ca, 1, &[])).await;
+    let (two, _) = start(&net, 2, member(&ca, 2, &[])).await;
     let (outsider, _) = start(&net, 3, member(&authority::create().expect("a CA"), 3, &[])).await;
     // No time passes, so the limit never recovers.
     let mut attempts = 0;
@@ -178,10 +172,8 @@ async fn a_listener_that_never_responds_is_hung() {
 async fn a_peer_that_stops_reading_stalls_the_flush() {
     let net = Net::Model(Model::new(7));
     let ca = authority::create().expect("a CA");
-    let ((one, _), (two, _)) = (
-        start(&net, 1, member(&ca, 1, &[])).await,
-        start(&net, 2, member(&ca, 2, &[])).await,
-    );
+    let (one, _) = start(&net, 1, member(&ca, 1, &[])).await;
+    let (two, _) = start(&net, 2, member(&ca, 2, &[])).await;
     let (dialled, _unread) = secure(&one, &two).await;
     let (_, mut writer) = split_stream(dialled.expect("secured"));
     // The frame fits into the TLS buffer, but not into the socket's.

@@ -1,9 +1,9 @@
-//! The built-in CA: creates it, and issues node certificates with it.
+//! The built-in certificate authority (CA) for TLS between nodes: creates the CA, and issues node certificates with it.
 //!
 //! # Contract
-//! A node certificate has two URI names, `urn:bristlecone:node:<id>` and `urn:bristlecone:cluster:<digest>`. It holds a
-//! digest of the cluster id because a dialler shows its certificate to whatever listens at a member's address. The CA
-//! itself does not expire.
+//! A node certificate has two URI names, `urn:bristlecone:node:<id>` and `urn:bristlecone:cluster:<digest>`. The
+//! cluster id is hashed to keep it private, because a dialler shows its certificate to whatever listens at a member's
+//! address. The CA itself does not expire.
 
 use std::sync::Arc;
 

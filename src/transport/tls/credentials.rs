@@ -67,7 +67,8 @@ impl Credentials {
             let failure = self.verify(&self.certificate.cert, side, now).err();
             ensure!(
                 failure != Some(Failure::WrongName),
-                "lacks the subject alternative name {name}; add it, or set --peer-name to a name that all nodes have"
+                "is missing the subject alternative name {name}; add it, or set --peer-name to a name that all \
+                 nodes have"
             );
             ensure!(
                 failure != Some(Failure::UnknownCa),
@@ -115,9 +116,9 @@ impl Credentials {
             .iter()
             .find_map(|uri| uri.strip_prefix(CLUSTER_URI))
             .map(str::to_string);
-        let member = node_id
-            .filter(|_| cluster_digest.is_some())
-            .ok_or(Failure::InvalidCertificate)?;
+        let (Some(member), Some(_)) = (node_id, &cluster_digest) else {
+            return Err(Failure::InvalidCertificate);
+        };
         let has_registered_key = match self.member_keys.get(&member) {
             Some(key) => key.is_empty() || *key == key_digest(leaf),
             None => !issuer.is_limited_to_members,
@@ -174,7 +175,7 @@ impl Credentials {
         let most_urgent = chain
             .into_iter()
             .min_by_key(|info| (!info.expires_soon(now), info.not_after));
-        let info = most_urgent.filter(|_| !self.trusted.is_empty());
+        let info = if self.trusted.is_empty() { None } else { most_urgent };
         let initial_token = self.tokens.iter().find(|token| !token::is_expiring(&token.id));
         PeerTlsStatus {
             is_external: self.required_name.is_some(),

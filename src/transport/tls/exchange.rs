@@ -1,4 +1,4 @@
-//! The verdicts that follow the TLS handshake, in which each side accepts or rejects the other.
+//! After the TLS handshake between two nodes, each side sends a *verdict*, which accepts or rejects the other side.
 //!
 //! # Contract
 //! ```text
@@ -6,9 +6,10 @@
 //! byte 1   the number of token proofs
 //! then     the proofs, 32 bytes each
 //! ```
-//! If the acceptor presented its own certificate, each side verifies the other's. If it presented the anonymous one,
-//! the dialler sends a proof for each of its tokens. The acceptor replies with its own proof only for a token that the
-//! dialler has proved, so a caller without a token gets nothing to guess against.
+//! If the acceptor presented its own certificate, each side verifies the other's certificate. If the acceptor presented
+//! the anonymous certificate, the dialler sends a proof for each of its join tokens (see `token.rs`). The acceptor
+//! replies with its own proof only for a token that the dialler has proved. A caller without a token therefore gets
+//! nothing against which it could test guesses.
 
 use std::sync::Arc;
 

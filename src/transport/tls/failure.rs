@@ -1,4 +1,4 @@
-//! The reasons for which one node rejects another during the TLS handshake, in the words of both sides' logs.
+//! The reasons for which one node rejects another during the TLS handshake, and the message that each side logs.
 
 use std::fmt;
 
@@ -118,7 +118,7 @@ impl fmt::Display for Rejection {
             Failure::WrongName => {
                 write!(
                     f,
-                    "the certificate of {who} lacks the name that {judge} requires; check --peer-name"
+                    "the certificate of {who} is missing the name that {judge} requires; check --peer-name"
                 )
             }
             Failure::WrongKey => write!(

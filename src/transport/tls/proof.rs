@@ -1,4 +1,5 @@
-//! How the peer of a connection was authenticated, and what follows from that for the rest of the connection's life.
+//! Records how the peer of a connection was authenticated: by certificate or by join token. The handshake checks the
+//! peer's claimed identity against this record, and the connection closes if the credential is no longer accepted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -81,7 +82,9 @@ impl Proof {
             .as_ref()
             .is_some_and(|digest| *digest != cluster_digest(&hello.cluster_id))
         {
-            format!("the certificate of node {node_id} is for another cluster than the one that it claims")
+            format!(
+                "the certificate of node {node_id} is for another cluster than the one that the node claims to be in"
+            )
         } else if cluster.is_some() && (hello.node_id == 0 || hello.cluster_id.is_empty()) {
             // A removed node has the CA's key. If it could pose as unjoined, it could join again without a token.
             "the certificate is from the built-in CA, but its holder claims to be in no cluster".to_string()
@@ -106,8 +109,8 @@ impl Proof {
         })
     }
 
-    /// Waits until this node's credentials no longer accept the peer, and returns [`ConnectionError::Withdrawn`].
-    pub(crate) async fn withdrawn(&self) -> ConnectionError {
+    /// Waits until this node's credentials no longer accept the peer, and returns [`ConnectionError::Revoked`].
+    pub(crate) async fn revoked(&self) -> ConnectionError {
         let Self::Tls(evidence) = self else {
             return std::future::pending().await;
         };
@@ -120,7 +123,7 @@ impl Proof {
                 .wait_for(|credentials| !evidence.satisfies(credentials))
                 .await,
         );
-        ConnectionError::Withdrawn
+        ConnectionError::Revoked
     }
 
     fn basis(&self) -> Option<&Basis> {

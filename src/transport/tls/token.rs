@@ -7,11 +7,12 @@
 //! proof  HMAC-SHA256(key, role | TLS exporter value)
 //! ```
 //! The exporter value differs for every TLS session, so a proof cannot be replayed or relayed by a man in the middle.
-//! The role keeps it from being reflected.
+//! The role (dialler or acceptor) keeps an attacker from sending a node's own proof back to it.
 //!
 //! An *initial* token is any string that an operator gives to the nodes. An *expiring* token is stored in the metadata.
-//! It has a prefix, so that a node which joins with it does not go on to accept it forever. Its text is derived
-//! from a nonce in the metadata and from a secret of the CA, which no backup has.
+//! Its text has a recognizable prefix, so that a node which joins with it does not treat it as an initial token and
+//! accept it forever. The text is derived from a nonce in the metadata and from a secret of the CA. Backups do not
+//! contain that secret, so they do not reveal the token.
 
 use anyhow::ensure;
 use base64::Engine;
@@ -111,7 +112,7 @@ pub(super) fn prove(token: &JoinToken, side: Side, session: &Digest32) -> Digest
     mac.finalize().into_bytes().into()
 }
 
-/// Returns the first of `tokens` that one of the `proofs` of `side` is for.
+/// Returns the first of `tokens` for which `side` has sent a valid proof.
 pub(super) fn find_proved<'a>(
     mut tokens: impl Iterator<Item = &'a JoinToken>,
     side: Side,

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bristlecone_runtime::planted;
 use parking_lot::Mutex;
 
 use super::error::Corruption;
@@ -115,6 +116,7 @@ impl Files {
                 bytes: whole,
             }));
         }
+
         let spares = Mutex::new(Spares {
             files: Vec::new(),
             next_name,
@@ -157,7 +159,9 @@ impl Files {
 
     /// Returns a file of length `bytes` for a new segment: a spare if one is available, otherwise a new file.
     pub(super) fn take(&self, bytes: u64) -> io::Result<Arc<SegmentFile>> {
-        let fits = |spare: &Arc<SegmentFile>| spare.bytes == bytes && Arc::strong_count(spare) == 1;
+        let is_being_read =
+            |spare: &Arc<SegmentFile>| Arc::strong_count(spare) > 1 && !planted!(SegmentReusedDuringRead);
+        let fits = |spare: &Arc<SegmentFile>| spare.bytes == bytes && !is_being_read(spare);
         let mut spares = self.spares.lock();
         if let Some(at) = spares.files.iter().position(fits) {
             return Ok(spares.files.swap_remove(at));
@@ -204,14 +208,18 @@ impl Files {
         };
         let temp_path = self.dir.join(format!("{name}.{TEMP_EXTENSION}"));
         let path = self.dir.join(format!("{name}.{SEGMENT_EXTENSION}"));
+
         let file = self.vfs.open(&temp_path, Open::CreateNew)?;
         if let Err(error) = self.zero_fill(&*file, bytes) {
             // Free the space. If this fails too, the file is removed the next time the log is opened.
             let _ = self.vfs.remove(&temp_path);
             return Err(error);
         }
+
         self.vfs.rename(&temp_path, &path)?;
-        self.vfs.sync_dir(&self.dir)?;
+        if !planted!(SegmentNameNotSynced) {
+            self.vfs.sync_dir(&self.dir)?;
+        }
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(Arc::new(SegmentFile { path, file, bytes }))
     }

@@ -59,7 +59,7 @@ pub(super) fn run_once(shared: &Shared) -> Result<(), LogError> {
 
 /// Creates a spare segment file. A full disk is not an error until the segment is actually needed.
 fn prepare(shared: &Shared) -> Result<(), LogError> {
-    // Two files can take turns, if the log is purged in time.
+    // The log can continue without a new file by alternating between two files, if it is purged in time.
     if is_disk_short(shared) && shared.files.bytes() >= 2 * shared.options.segment_bytes {
         return Ok(());
     }

@@ -1,8 +1,8 @@
 //! Maps the entry indexes of one group to their locations on disk, using eight bytes per entry.
 //!
 //! # Contract
-//! A run is a sequence of consecutive entries in the same segment. Runs are sorted by index and do not overlap. Gaps
-//! exist only during replay, because a relocated entry appears in the log after its successors.
+//! In this module, a *run* is a sequence of consecutive entries in the same segment. Runs are sorted by index and do
+//! not overlap. Gaps exist only during replay, because a relocated entry appears in the log after its successors.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -100,6 +100,7 @@ impl Index {
             self.runs.push_front(Run::one(index, location));
             return None;
         };
+
         let run = self.runs.get_mut(at).expect("at_or_before returns a valid position");
         let old = run.get(index);
         let mut next = at + 1;
@@ -131,6 +132,7 @@ impl Index {
                 }
             }
         }
+
         match next.checked_sub(1).and_then(|before| self.runs.get_mut(before)) {
             Some(run) if run.segment == location.segment && run.end() == index => run.push_back(location.span),
             _ => self.runs.insert(next, Run::one(index, location)),

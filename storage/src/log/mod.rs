@@ -1,5 +1,6 @@
-//! The segment log: a write-ahead log that stores the entries, votes and commit markers of all Raft groups on a node
-//! in one stream, so that one sync commits all pending operations (group commit).
+//! The segment log: a write-ahead log that stores the entries, votes and commit markers of all Raft groups on a node in
+//! one stream, so that a single sync commits all pending operations (group commit). The `raft` crate uses it as the log
+//! storage of every group.
 //!
 //! # Contract
 //! - Operations take effect in memory immediately and in call order. They become durable in the same order, and an
@@ -96,8 +97,6 @@ pub type Done = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 pub enum Expect {
     /// The log may be new.
     Nothing,
-    /// A log, possibly written by a version that kept no sync watermark.
-    Log,
     /// A log and its sync watermark.
     LogAndWatermark,
 }
@@ -224,6 +223,7 @@ impl Log {
                 Ok::<_, LogError>((Arc::new(Shared::new(state, files, watermark, threads)), position))
             })
             .await?;
+
         let created = {
             let state = shared.state.lock();
             let segments = state.segments.len();
@@ -231,6 +231,7 @@ impl Log {
             tracing::info!(dir = %shared.files.dir().display(), segments, groups, "opened the log");
             state.head == 0
         };
+
         writer::start(&shared, tasks, session, position).map_err(|error| LogError::Open(error.to_string().into()))?;
         let log = Self {
             owner: Arc::new(Owner {
@@ -405,8 +406,8 @@ impl Log {
             .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Returns the shortest time that one of the last three batches took to write and sync. If even that is long, the
-    /// disk is slow, and has not just paused once.
+    /// Returns the time that the fastest of the last three batches took to write and sync. If even this time is long,
+    /// the disk is slow, and has not just paused once.
     pub fn usual_sync_time(&self) -> Duration {
         self.owner
             .shared

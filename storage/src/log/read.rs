@@ -56,6 +56,7 @@ pub(super) fn plan(
     let Some(bounds) = group.index.bounds() else {
         return Ok(plan);
     };
+
     let mut open = 0;
     let mut bytes = 0usize;
     for index in range.start.max(bounds.start)..range.end.min(bounds.end) {
@@ -116,7 +117,7 @@ impl Part {
                     break;
                 }
                 end = end.max(next_end);
-                count = count + 1;
+                count += 1;
             }
             let (now, later) = rest.split_at(count);
             let bytes = read_sectors(&self.file, start, end)?;

@@ -1,4 +1,5 @@
-//! Reads the log of a stopped node without changing any file, for recovery from a surviving disk.
+//! Reads the log of a stopped node without changing any file. `bristlecone cluster recover` uses it to get the latest
+//! entries from the disks of a cluster that has lost its quorum.
 
 use std::fmt;
 use std::ops::Range;

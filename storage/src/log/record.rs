@@ -121,6 +121,7 @@ impl<'a> Record<'a> {
         frame.extend_from_slice(&[0; 8]);
         frame.extend_from_slice(&group.to_le_bytes());
         frame.extend_from_slice(&[self.kind(), 0, 0, 0]);
+
         let mut tail: &[u8] = &[];
         match self {
             Record::Begin(begin) => {
@@ -145,6 +146,7 @@ impl<'a> Record<'a> {
             Record::Remove => {}
             Record::FirstLive(segment) => frame.extend_from_slice(&segment.to_le_bytes()),
         }
+
         let body = u32::try_from(frame.len() - FRAME + tail.len()).expect("record size limits are below 4 GiB");
         frame
             .get_mut(4..8)
@@ -170,6 +172,7 @@ impl<'a> Record<'a> {
         if crc32c::crc32c(whole.get(4..).ok_or(TOO_SHORT)?) != crc {
             return Err("record checksum mismatch");
         }
+
         let group = frame.u64()?;
         let [kind, ..] = *frame.array::<4>()?;
         let mut body = Reader(whole.get(FRAME..).ok_or(TOO_SHORT)?);
@@ -197,6 +200,7 @@ impl<'a> Record<'a> {
             11 => Record::FirstLive(body.u64()?),
             _ => return Err("unknown record kind"),
         };
+
         if body.0.is_empty() {
             Ok((group, record, len))
         } else {

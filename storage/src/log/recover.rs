@@ -76,6 +76,7 @@ pub(super) fn recover(
         let next = last.as_ref().map_or(1, |last| last.scan.next_number());
         spares.iter().try_for_each(|spare| check_spare(spare, next))?;
     }
+
     let mut state = match &last {
         Some(last) => read(&claims, last, options, files, watermark)?,
         None if expect == Expect::Nothing => State::new(options),
@@ -107,6 +108,7 @@ pub(super) fn recover(
         }
         attach(&mut state, live);
     }
+
     if let Some(torn) = torn {
         wipe(&torn.file).map_err(|error| open_error(&torn.file, &error))?;
         spares.push(torn.file);
@@ -169,6 +171,7 @@ fn check_watermark(
         .filter(|last| last.segment == watermark.segment)
         .map_or(0, |last| last.scan.end());
     let corrupt = |what: String| Err(corruption_in(files, watermark.file_of(watermark.segment), offset, what));
+
     if batch < watermark.batch {
         return corrupt(format!(
             "batch {} was synced to this file, but the log ends at batch {batch}: the file was zeroed, truncated, \
@@ -179,6 +182,7 @@ fn check_watermark(
     if batch == watermark.batch && hash_chain != watermark.hash_chain {
         return corrupt(format!("batch {batch} differs from the one that was synced"));
     }
+
     // After a power loss the watermark may lag behind the log. A truncated file may therefore have lost synced batches
     // even if it still contains the recorded batch.
     match claims.get(&watermark.segment).map(|claim| &claim.file) {
@@ -359,6 +363,9 @@ fn rewrite_last_batch(last: &LastSegment) -> io::Result<()> {
         .file
         .file
         .write_at(last.scan.bytes(offset, extent), offset as u64)?;
+    if planted!(RecoveredBatchNotSynced) {
+        return Ok(());
+    }
     last.scan.file.file.sync_data()
 }
 

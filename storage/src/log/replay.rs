@@ -78,6 +78,7 @@ impl Replay {
             let corruption = |what: &str| scan.corruption(offset, what);
             let rest = found.stream.get(at..).unwrap_or_default();
             let (group, record, len) = Record::decode(rest).map_err(corruption)?;
+
             match record {
                 Record::Begin(begin) => {
                     self.begin(begin, found.begins_segment && at == HEADER_BYTES)

@@ -105,6 +105,7 @@ impl Scan {
             }
             Sector::Written { session, .. } => session,
         };
+
         let Some(header) = Header::decode(sector::payload(self.sector(self.at))) else {
             return Err(self.corruption(self.at, "the batch has no valid header"));
         };
@@ -123,6 +124,7 @@ impl Scan {
         if !self.is_complete(session, sector::count(header.len))? {
             return Ok(None);
         }
+
         let offset = self.at;
         let extent = sector::extent(header.len);
         let sealed = self.bytes(offset, extent);
@@ -132,6 +134,7 @@ impl Scan {
             stream.extend_from_slice(sector::payload(sector));
         }
         stream.truncate(header.len);
+
         self.at = offset + extent;
         self.number = number + 1;
         self.hash_chain = Some(hash_chain);

@@ -149,7 +149,7 @@ pub(super) fn extract(sectors: &[u8], offset: u64, position: u64, len: usize) ->
         taken.extend_from_slice(found.get(..found.len().min(len - taken.len())).ok_or(at)?);
         rest = after;
         skip = HEADER_BYTES;
-        at = at + SECTOR as u64;
+        at += SECTOR as u64;
     }
     Ok(taken)
 }

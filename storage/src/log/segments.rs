@@ -96,7 +96,7 @@ impl Segments {
     }
 
     /// Returns whether the oldest segment should be compacted. That is the case when the total size of the segments in
-    /// use exceeds `2 * live bytes + 4 * segment size`, or one segment size while the disk is short.
+    /// use exceeds `2 * live bytes + 4 * segment size`, or one segment size while the disk is nearly full.
     pub(super) fn is_sparse(&self) -> bool {
         let newest = self.used.values().next_back().map_or(0, |segment| segment.bytes);
         let used: u64 = self.used.values().map(|segment| segment.bytes).sum();

@@ -7,12 +7,13 @@
 //! # Contract
 //! - A buffer only grows, so a reader gets a point-in-time view by remembering its length ([`Overlay`]).
 //! - Applying [`Buffer::coalesced`] gives the same rows as applying the buffered batches. Replicas drain at different
-//!   moments, so this includes details that only a hash of the rows would notice: a counter is created even if its
-//!   amounts cancel out.
+//!   moments, so the rows must be the same even in details that only a hash of the rows would notice: a counter is
+//!   created even if its amounts cancel out.
 //! - The result also obeys the rule of [`Op::SingleDelete`] if the batches do. A single delete cancels the put before
-//!   it, which by that rule is the key's only value. One that precedes a put is kept, because the store would
-//!   otherwise hold two puts, and the next single delete would uncover the older one.
-//! - Range deletions are not buffered. A write that has one waits for a drain, so they should be rare.
+//!   it, which by that rule is the key's only value. A single delete that precedes a put is kept, because the store
+//!   would otherwise hold two puts, and the next single delete would uncover the older one.
+//! - Range deletions are not buffered. A write that contains a range deletion waits for a drain, so they should be
+//!   rare.
 
 mod overlay;
 #[cfg(test)]

@@ -37,7 +37,7 @@ pub(super) fn run(make: &dyn Fn() -> Box<dyn Subject>, cases: u32) {
     for check in [
         writes_are_read_back,
         scans_respect_their_range,
-        probe_has_no_false_negatives,
+        empty_range_check_has_no_false_negatives,
         cursors_are_bounded_and_isolated,
         pages_respect_their_limits,
         views_are_isolated,
@@ -171,7 +171,7 @@ fn scans_respect_their_range(subject: &mut dyn Subject) {
     assert_eq!(scan(&KeyRange::one(&b"b"[..]), Direction::Forward, 9), ["b"]);
 }
 
-fn probe_has_no_false_negatives(subject: &mut dyn Subject) {
+fn empty_range_check_has_no_false_negatives(subject: &mut dyn Subject) {
     let store = subject.store();
     let entity = |number: u16| keys::entity_rows(number % 3, "n", &format!("w{number}"));
     // Every other entity has a row, either in one of three files or in the memtable.
@@ -185,9 +185,9 @@ fn probe_has_no_false_negatives(subject: &mut dyn Subject) {
             .write(&[rows.finish().expect("the batch is well-formed")])
             .expect("the write succeeds");
     }
-    // Probe twice: with a cold cache and with a warm one.
+    // Check twice: with a cold cache and with a warm one.
     for _ in 0..2 {
-        let mut is_empty = store.probe();
+        let mut is_empty = store.empty_range_check();
         let empty: Vec<u16> = (0..2_000).filter(|number| is_empty(&entity(*number))).collect();
         assert!(empty.iter().all(|number| number % 2 == 1), "{empty:?}");
         assert!(
@@ -439,7 +439,7 @@ fn snapshot_replaces_its_whole_span(subject: &mut dyn Subject) {
             .all(|file| file.path.starts_with(&directory) && file.bytes > 0)
     );
 
-    // Add rows that the snapshot lacks: flushed, unflushed, and at both ends of its span.
+    // Add rows that the snapshot does not have: flushed, unflushed, and at both ends of its span.
     write(store, &[("b", "new"), ("b2", "2"), ("b4", "2"), ("g7x", "new")]);
     store.flush().expect("the flush succeeds");
     write(

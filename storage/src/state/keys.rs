@@ -53,7 +53,7 @@ tagged! {
         // ------------------------------------------------ workflow slots
         /// An entity's rows that do not belong to a run and that only the entity itself reads.
         0x01 => Entity { namespace: Id<'a>, workflow: Text<'a>, row: EntityRow<'a> },
-        /// A run's state without its history, grouped so that one short scan loads it.
+        /// A run's state without its history, grouped so that a single short scan loads it.
         0x10 => Run { run: Id<'a>, row: RunRow<'a> },
         /// A batch of history events (`temporal.api.history.v1.History`).
         0x11 => History { run: Id<'a>, first_event: i64 },
@@ -124,9 +124,11 @@ tagged! {
         0x6B => Deployment { namespace: Id<'a>, name: Text<'a> },
         /// A version of a worker deployment (`DeploymentVersion`).
         0x6C => DeploymentVersion { namespace: Id<'a>, name: Text<'a>, build: Text<'a> },
-        /// The concurrency limit of an activity task queue, or without a name the workflow limits (`ConcurrencyLimit`).
+        /// The concurrency limit of an activity task queue, as a `ConcurrencyLimit`. The row with an empty queue name
+        /// holds the namespace's workflow limits.
         0x6D => ConcurrencyLimit { namespace: Id<'a>, queue: Text<'a> },
-        /// The namespaces that may call a Nexus endpoint (`EndpointCallers`). Without this row, all may.
+        /// The namespaces that may call a Nexus endpoint (`EndpointCallers`). Without this row, every namespace may
+        /// call it.
         0x6E => EndpointCallers { endpoint: Id<'a> },
 
         /// Operator settings for a task queue (`temporal.api.taskqueue.v1.TaskQueueConfig`). `kind` is a
@@ -330,7 +332,10 @@ impl<'a> Key<'a> {
     /// Returns [`UnknownKey`] if a tag is unknown, a field is malformed, or there are trailing bytes.
     pub fn parse(key: &'a [u8]) -> Result<(Slot, Self), UnknownKey> {
         let (slot, mut rest) = key.split_first_chunk().ok_or(UnknownKey)?;
-        let parsed = Self::take(&mut rest).filter(|_| rest.is_empty()).ok_or(UnknownKey)?;
+        let parsed = Self::take(&mut rest).ok_or(UnknownKey)?;
+        if !rest.is_empty() {
+            return Err(UnknownKey);
+        }
         Ok((Slot::from_be_bytes(*slot), parsed))
     }
 

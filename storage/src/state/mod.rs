@@ -31,5 +31,6 @@ pub use model::{ModelOptions, ModelStore};
 pub use range::KeyRange;
 pub use rocks::{RocksOptions, RocksStore, is_store_file};
 pub use store::{
-    Activity, Cursor, Direction, Limit, Page, Probe, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
+    Activity, Cursor, Direction, EmptyRangeCheck, Limit, Page, Read, SnapshotFile, SnapshotPart, StateStore, Usage,
+    View, Visitor,
 };

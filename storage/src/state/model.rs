@@ -24,7 +24,7 @@ use super::error::{Error, Result};
 use super::range::KeyRange;
 use super::snapshot::{self, Sink, corrupt_file};
 use super::store::{
-    Cursor, Direction, Limit, Probe, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
+    Cursor, Direction, Limit, EmptyRangeCheck, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
 };
 use crate::vfs::{Open, Vfs};
 
@@ -305,7 +305,7 @@ impl StateStore for ModelStore {
         Box::new(self.model_view())
     }
 
-    fn probe(&self) -> Probe<'_> {
+    fn empty_range_check(&self) -> EmptyRangeCheck<'_> {
         Box::new(|range| {
             self.page(range, Direction::Forward, Limit { rows: 0, bytes: 0 })
                 .is_ok_and(|page| !page.more)

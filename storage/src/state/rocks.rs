@@ -11,8 +11,8 @@
 //! as on disk, and opens in milliseconds. It loses all data when dropped and does not support snapshots, so it is only
 //! suitable for a single-node development server.
 //!
-//! Every error poisons the store, except for a corrupt block found by a read and a failure to write a snapshot.
-//! RocksDB's automatic recovery from background errors is disabled, so a failed operation is never retried.
+//! Every error stops the store permanently, except for a corrupt block found by a read and a failure to write a
+//! snapshot. RocksDB's automatic recovery from background errors is disabled, so a failed operation is never retried.
 
 mod garbage;
 mod integrity;
@@ -49,7 +49,7 @@ use super::keys;
 use super::range::KeyRange;
 use super::snapshot;
 use super::store::{
-    Activity, Cursor, Direction, Probe, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
+    Activity, Cursor, Direction, EmptyRangeCheck, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
 };
 use crate::fatal::is_disk_full;
 use crate::vfs::{RealVfs, Vfs};
@@ -357,7 +357,7 @@ impl StateStore for RocksStore {
         Box::new(self.current_view())
     }
 
-    fn probe(&self) -> Probe<'_> {
+    fn empty_range_check(&self) -> EmptyRangeCheck<'_> {
         let mut undrained = None;
         let mut rows = None;
         Box::new(move |range| {

@@ -1,4 +1,5 @@
-//! Splits rows into snapshot files, independently of the file format.
+//! Splits rows into snapshot files. The RocksDB store and the simulated store share this code, and each supplies its
+//! own file format.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -86,7 +87,7 @@ pub(super) fn puts_in_order(extra: &Batch) -> Result<Vec<(&[u8], &[u8])>> {
             Op::DeleteRange { .. } if puts.is_empty() => {}
             Op::Delete { .. } | Op::SingleDelete { .. } | Op::DeleteRange { .. } | Op::Add { .. } => {
                 return Err(Error::Invalid(
-                    "the extra batch of an ingest may only delete ranges, then put".into(),
+                    "the extra batch of an ingest may only contain range deletions followed by puts".into(),
                 ));
             }
         }

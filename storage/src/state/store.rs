@@ -9,7 +9,7 @@
 //! | after `write` | a prefix of the writes that includes the last `flush` | replay the log from the applied id |
 //! | during `write` | all of the call's batches or none | same as above |
 //! | during or after `ingest` | all earlier writes, and the whole snapshot or none of it | install the snapshot again |
-//! | during `reclaim` | deleted rows may reappear | rows outside extents are never read; an ingest clears its span |
+//! | during `reclaim` | deleted rows may reappear | no group reads them, and a later ingest there deletes them |
 
 use std::fmt::Debug;
 use std::ops::ControlFlow;
@@ -92,7 +92,7 @@ pub trait Cursor {
 /// A function that checks, without reading the disk, whether the key range of one [`owner`](super::keys::owner) is
 /// empty. It returns `true` only if the range is definitely empty. It returns `false` if the range has rows, if the
 /// check would need disk I/O, or if an error occurs. The next read reports that error.
-pub type Probe<'s> = Box<dyn FnMut(&KeyRange) -> bool + 's>;
+pub type EmptyRangeCheck<'s> = Box<dyn FnMut(&KeyRange) -> bool + 's>;
 
 /// A callback that receives each key and value of a scan. The slices are valid only during the call.
 pub type Visitor<'v> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'v;
@@ -176,9 +176,9 @@ pub trait StateStore: Read + Sync + 'static {
     /// Returns a point-in-time view of the current rows.
     fn view(&self) -> Box<dyn View + '_>;
 
-    /// Returns a probe for a series of emptiness checks. The first check is the most expensive, and later checks may
+    /// Returns a function for a series of emptiness checks. The first check is the most expensive, and later checks may
     /// not see writes made after it.
-    fn probe(&self) -> Probe<'_>;
+    fn empty_range_check(&self) -> EmptyRangeCheck<'_>;
 
     /// Applies the batches atomically and in order. They are visible on return and durable after the next flush.
     ///

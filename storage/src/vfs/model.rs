@@ -281,7 +281,7 @@ impl Disk {
         self.files.values().map(|file| file.reserved() as u64).sum()
     }
 
-    /// Fails if the disk lacks the space to grow a file from `reserved` to `wanted` bytes.
+    /// Fails if the disk has too little space to grow a file from `reserved` to `wanted` bytes.
     fn fits(&self, reserved: usize, wanted: usize) -> Result<()> {
         let more = wanted.saturating_sub(reserved) as u64;
         if more > 0 && self.used() + self.faults.foreign_bytes + more > self.faults.capacity {

@@ -225,7 +225,7 @@ fn sectors(offset: usize, bytes: &[u8]) -> impl Iterator<Item = (usize, &[u8])> 
     std::iter::from_fn(move || {
         let (piece, after) = rest.split_at(rest.len().min(SECTOR - at % SECTOR));
         let found = (at, piece);
-        at = at + piece.len();
+        at += piece.len();
         rest = after;
         (!piece.is_empty()).then_some(found)
     })

@@ -157,7 +157,8 @@ impl Bank {
     /// Sends every task completion so far again, newest first, as workers that outlived the cluster might. Returns how
     /// many of those for workflow tasks were accepted.
     pub async fn replay_completions(&self) -> usize {
-        let (completions, mut accepted) = (std::mem::take(&mut *self.completions.lock()), 0);
+        let completions = std::mem::take(&mut *self.completions.lock());
+        let mut accepted = 0;
         for completion in completions.into_iter().rev() {
             let is_workflow = matches!(completion, Completion::Workflow(_));
             accepted += usize::from(self.send(completion).await.is_ok() && is_workflow);

@@ -98,22 +98,27 @@ impl Books {
                 books.is_closing |= message == CLOSE;
             }
             match &event.attributes {
-                Some(Attributes::SignalExternalWorkflowExecutionInitiatedEventAttributes(it)) => {
-                    initiated.extend(Transfer::parse_deposit(&it.signal_name).map(|sent| (event.event_id, sent)));
+                Some(Attributes::SignalExternalWorkflowExecutionInitiatedEventAttributes(attributes)) => {
+                    initiated
+                        .extend(Transfer::parse_deposit(&attributes.signal_name).map(|sent| (event.event_id, sent)));
                 }
-                Some(Attributes::StartChildWorkflowExecutionInitiatedEventAttributes(it)) => {
-                    initiated.extend(Transfer::parse(&it.workflow_id).map(|sent| (event.event_id, sent)));
+                Some(Attributes::StartChildWorkflowExecutionInitiatedEventAttributes(attributes)) => {
+                    initiated.extend(Transfer::parse(&attributes.workflow_id).map(|sent| (event.event_id, sent)));
                 }
-                Some(Attributes::ExternalWorkflowExecutionSignaledEventAttributes(it)) => {
-                    books.finished.extend(initiated.get(&it.initiated_event_id).copied());
+                Some(Attributes::ExternalWorkflowExecutionSignaledEventAttributes(attributes)) => {
+                    books
+                        .finished
+                        .extend(initiated.get(&attributes.initiated_event_id).copied());
                 }
-                Some(Attributes::ChildWorkflowExecutionCompletedEventAttributes(it)) => {
-                    books.finished.extend(initiated.get(&it.initiated_event_id).copied());
+                Some(Attributes::ChildWorkflowExecutionCompletedEventAttributes(attributes)) => {
+                    books
+                        .finished
+                        .extend(initiated.get(&attributes.initiated_event_id).copied());
                 }
                 Some(Attributes::ActivityTaskScheduledEventAttributes(_)) => books.is_activity_scheduled = true,
                 Some(Attributes::ActivityTaskCompletedEventAttributes(_)) => books.is_activity_completed = true,
-                Some(Attributes::WorkflowExecutionCompletedEventAttributes(it)) => {
-                    books.closing_balance = script::text(it.result.as_ref()).parse().ok();
+                Some(Attributes::WorkflowExecutionCompletedEventAttributes(attributes)) => {
+                    books.closing_balance = script::text(attributes.result.as_ref()).parse().ok();
                 }
                 _ => {}
             }
@@ -146,8 +151,10 @@ pub fn account(number: u64) -> String {
 /// Returns the name of the signal, or the id of the update, that `event` delivers.
 pub fn message_of(event: &HistoryEvent) -> Option<&str> {
     match event.attributes.as_ref()? {
-        Attributes::WorkflowExecutionSignaledEventAttributes(it) => Some(&it.signal_name),
-        Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(it) => Some(&it.protocol_instance_id),
+        Attributes::WorkflowExecutionSignaledEventAttributes(attributes) => Some(&attributes.signal_name),
+        Attributes::WorkflowExecutionUpdateAcceptedEventAttributes(attributes) => {
+            Some(&attributes.protocol_instance_id)
+        }
         _ => None,
     }
 }
@@ -161,11 +168,11 @@ pub fn decide(workflow_id: &str, events: &[HistoryEvent]) -> Vec<Command> {
     if books.is_closing && books.unfinished().is_none() {
         return vec![script::complete(&books.balance().to_string())];
     }
-    let send = |it: &Transfer| {
-        if it.number.is_multiple_of(2) {
-            it.deposit()
+    let send = |transfer: &Transfer| {
+        if transfer.number.is_multiple_of(2) {
+            transfer.deposit()
         } else {
-            script::child(&it.to_string())
+            script::child(&transfer.to_string())
         }
     };
     books

@@ -52,7 +52,10 @@ fn is_copy(address: &str) -> bool {
 pub fn wiretap(world: &Arc<World>) -> Wiretap {
     let world = Arc::downgrade(world);
     Wiretap::new(move |other_end, kind| {
-        let Some(world) = world.upgrade().filter(|_| !is_copy(other_end)) else {
+        if is_copy(other_end) {
+            return;
+        }
+        let Some(world) = world.upgrade() else {
             return;
         };
         match kind {

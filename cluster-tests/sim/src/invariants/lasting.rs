@@ -80,7 +80,7 @@ async fn check(
         world
             .shards()
             .iter()
-            .any(|it| it.replicas.contains(&node.id().unwrap_or(0)))
+            .any(|shard| shard.replicas.contains(&node.id().unwrap_or(0)))
     };
     let victim = rng
         .pick(&Vec::from_iter(world.nodes().into_iter().filter(has_replicas)))

@@ -72,7 +72,7 @@ pub async fn check(world: &World, rng: &mut Rng, node: Option<&Arc<SimNode>>) ->
         let runs = Vec::from_iter(
             page.executions
                 .into_iter()
-                .filter_map(|it| Some((it.start_time, it.execution?))),
+                .filter_map(|info| Some((info.start_time, info.execution?))),
         );
         for (start, run) in &runs {
             // Runs that started at the same instant are in the default order, so one that closes can cross a page's end.

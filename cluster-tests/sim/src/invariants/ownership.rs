@@ -31,22 +31,22 @@ pub fn sample(world: &World) {
             .list()
             .into_iter()
             .filter(|group| group.id() != META_GROUP);
-        for it in shards.filter_map(|group| group.extent()) {
+        for extent in shards.filter_map(|group| group.extent()) {
             let claim = Claim {
-                group: it.group_id,
-                generation: it.generation,
-                first: it.first_slot,
-                end: it.end_slot,
+                group: extent.group_id,
+                generation: extent.generation,
+                first: extent.first_slot,
+                end: extent.end_slot,
             };
             claims.entry(claim).or_default().insert(node.number);
         }
         let mut ranges = Vec::new();
-        for it in up.internals.meta.view().shards() {
+        for shard in up.internals.meta.view().shards() {
             let claim = Claim {
-                group: it.group_id,
-                generation: it.generation,
-                first: it.first_slot,
-                end: it.end_slot,
+                group: shard.group_id,
+                generation: shard.generation,
+                first: shard.first_slot,
+                end: shard.end_slot,
             };
             ranges.push((claim.first, claim.end));
             claims.entry(claim).or_default();

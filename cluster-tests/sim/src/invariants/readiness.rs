@@ -32,9 +32,9 @@ pub async fn run(world: &World) {
         heal(world, &node);
     }
     // A disk fault that was armed earlier may only trigger now.
-    if let Some(violation) = outcome
-        .err()
-        .filter(|_| crashes(world) == crashes_before && !world.ledger.has_failed())
+    if let Err(violation) = outcome
+        && crashes(world) == crashes_before
+        && !world.ledger.has_failed()
     {
         world.report_violation(format!("readiness: {violation}"));
     }

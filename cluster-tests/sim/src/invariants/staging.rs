@@ -69,8 +69,8 @@ fn compare(store: &ModelStore, first_slot: u32, end_slot: u32) -> anyhow::Result
     }
     let named: BTreeSet<String> = stagings
         .iter()
-        .filter(|it| it.chunks > 0)
-        .map(|it| it.run_id.clone())
+        .filter(|staging| staging.chunks > 0)
+        .map(|staging| staging.run_id.clone())
         .collect();
     ensure!(
         staged == named,

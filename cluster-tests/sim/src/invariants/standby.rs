@@ -21,7 +21,10 @@ type Rows = BTreeSet<(Bytes, Bytes)>;
 /// Returns the point that the store of a following node claims to be at.
 pub fn point_of(node: &SimNode) -> Option<PointRef> {
     let progress = StandbyProgress::decode(node.store().get(&keys::group_state(0)).ok()??).ok()?;
-    PointRef::parse(&progress.point.filter(|_| progress.offset == 0)?.key)
+    if progress.offset != 0 {
+        return None;
+    }
+    PointRef::parse(&progress.point?.key)
 }
 
 /// Checks the rows of a following node.

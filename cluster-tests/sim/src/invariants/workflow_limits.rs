@@ -120,7 +120,7 @@ pub async fn status(world: &World, node: &Arc<SimNode>) -> anyhow::Result<LimitS
 
 /// Returns the open runs of the limited type.
 pub fn open_runs(world: &World) -> Vec<Run> {
-    let is_limited = |run: &Run| run.started.workflow_type.as_ref().is_some_and(|it| it.name == TYPE);
+    let is_limited = |run: &Run| run.started.workflow_type.as_ref().is_some_and(|kind| kind.name == TYPE);
     of_certain_shards(world, open_runs_on)
         .into_iter()
         .flatten()

@@ -34,7 +34,8 @@ const RUNS: usize = 4;
 /// Checks the `archival` invariant through three kinds of outage and a failover, and that all runs are archived and
 /// purged in the end.
 pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, (_, [leader, _, node])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (_, [leader, _, node]) = cluster.roles().await?;
     let tenant = register(cluster, &node).await?;
     let mut runs = close_runs(cluster, &node, &tenant, "before enabling", RUNS).await?;
     enable(cluster, &node, &tenant).await?;
@@ -95,7 +96,8 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
 /// Checks the `archival` invariant for runs whose objects are lost or truncated between their archival and the end of
 /// their retention.
 pub(super) async fn lost_objects(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, (_, [node, ..])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (_, [node, ..]) = cluster.roles().await?;
     let tenant = register(cluster, &node).await?;
     enable(cluster, &node, &tenant).await?;
     let mut runs = Vec::new();
@@ -140,7 +142,8 @@ pub(super) async fn lost_objects(cluster: &TestCluster) -> anyhow::Result<()> {
 
 /// Checks that a run is kept if its retention is extended while the archiver looks for it, and its leader cannot know.
 pub(super) async fn extended_retention(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, (_, [leader, meta_leader, _])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (_, [leader, meta_leader, _]) = cluster.roles().await?;
     let tenant = register(cluster, &leader).await?;
     enable(cluster, &leader, &tenant).await?;
     let runs = close_runs(cluster, &leader, &tenant, "w", 1).await?;
@@ -173,7 +176,8 @@ pub(super) async fn extended_retention(cluster: &TestCluster) -> anyhow::Result<
 /// outage costs few requests.
 pub(super) async fn rate(cluster: &TestCluster) -> anyhow::Result<()> {
     const BACKLOG: usize = 300;
-    let (blobs, (_, [leader, ..])) = (&cluster.world.blobs, cluster.roles().await?);
+    let blobs = &cluster.world.blobs;
+    let (_, [leader, ..]) = cluster.roles().await?;
     let tenant = register(cluster, &leader).await?;
     enable(cluster, &leader, &tenant).await?;
     fail_puts(cluster, "", Fault::Fail);

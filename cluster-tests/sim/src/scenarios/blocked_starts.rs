@@ -26,7 +26,7 @@ const ID: &str = "runaway";
 const QUIET_TIME: Duration = Duration::from_secs(30);
 
 /// No blocked start takes effect after the pause, and the schedule counts exactly the runs that exist.
-pub(super) async fn withdrawn_under_crashes(seed: u64) -> anyhow::Result<()> {
+pub(super) async fn aborted_under_crashes(seed: u64) -> anyhow::Result<()> {
     let options = Options {
         shards: 3,
         mixed: false,
@@ -89,7 +89,7 @@ pub(super) async fn withdrawn_under_crashes(seed: u64) -> anyhow::Result<()> {
             format!("pause-{round}"),
         )
         .await?;
-        // This interrupts the withdrawals.
+        // This interrupts the aborts.
         sleep(rng.millis(0..=20)).await;
         cluster.world.crash(&victim, true);
         restart_later(&cluster.world, Arc::clone(&victim), Duration::from_secs(2));

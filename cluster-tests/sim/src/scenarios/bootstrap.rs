@@ -134,7 +134,9 @@ impl Trial {
 
     async fn step(&mut self) {
         let stopped: Vec<Arc<SimNode>> = self.nodes.iter().filter(|node| !node.has_process()).cloned().collect();
-        if let Some(node) = self.rng.pick(&stopped).filter(|_| self.rng.per_mille(750)) {
+        if let Some(node) = self.rng.pick(&stopped)
+            && self.rng.per_mille(750)
+        {
             if self.rng.per_mille(200) {
                 node.disk.cut_power_after(self.rng.below(60));
                 self.doomed.push(node.number);

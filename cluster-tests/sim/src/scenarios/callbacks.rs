@@ -30,7 +30,8 @@ const TERMINATED: &str = "operation terminated";
 /// Checks the `callbacks` invariant with a receiver that loses, delays and rejects requests, while a leader loses its
 /// power.
 pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, (_, [leader, _, node])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (_, [leader, _, node]) = cluster.roles().await?;
     let tenant = register(cluster, &node).await?;
     let mut rng = Rng::of(world.options.seed, "receiver");
     let fates = [
@@ -79,7 +80,8 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
 /// Checks that a dead destination gets few requests and delays no other, that its callbacks outlive their runs, and
 /// that they expire if it stays dead.
 pub(super) async fn beside_dead_destination(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, (_, [node, ..])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (_, [node, ..]) = cluster.roles().await?;
     let tenant = register(cluster, &node).await?;
     world.internet.serve("dead.test", || Fate::Lost);
     world.internet.serve("alive.test", || Fate::Accepted);

@@ -102,7 +102,9 @@ pub(super) async fn across_failovers(cluster: &TestCluster) -> anyhow::Result<()
 
 /// Splits the shard of a running attempt, again and again. No split frees or leaks a permit.
 pub(super) async fn across_splits(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, held, (_, [leader, ..])) = (&cluster.world, Held::default(), cluster.roles().await?);
+    let world = &cluster.world;
+    let held = Held::default();
+    let (_, [leader, ..]) = cluster.roles().await?;
     set(cluster, &leader, MAX).await?;
     tokio::spawn(invariant::watch(Arc::clone(world), MAX));
     for node in world.nodes() {
@@ -137,7 +139,8 @@ async fn changes_apply(cluster: &TestCluster, node: &Arc<SimNode>, held: &Held) 
 
 /// Quarantines the activity of a running attempt, and forgets the attempt.
 async fn quarantine(cluster: &TestCluster, held: &Held) -> anyhow::Result<()> {
-    let (task, any) = (held.lock().pop().context("no attempt is running")?, cluster.other(&[])?);
+    let task = held.lock().pop().context("no attempt is running")?;
+    let any = cluster.other(&[])?;
     let entity = EntityId::new(&namespace_id(&any)?, NAMESPACE, EntityKind::Activity, &task.activity_id);
     let kind = input::Kind::Quarantine(Quarantine {
         reason: "injected".into(),

@@ -37,8 +37,8 @@ pub(super) async fn stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
         let used = view
             .deployment(&tenant.id, DEPLOYMENT)
             .and_then(|entry| entry.record.routing.as_ref());
-        let used = used.map(|it| it.revision_number);
-        let latest = described.routing_config.map(|it| it.revision_number);
+        let used = used.map(|config| config.revision_number);
+        let latest = described.routing_config.map(|config| config.revision_number);
         ensure!(
             !is_propagated || used == latest,
             "violated: deployments: {latest:?} is propagated, but a shard uses {used:?}"

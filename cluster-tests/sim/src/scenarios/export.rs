@@ -263,7 +263,7 @@ async fn export(cluster: &TestCluster, acknowledged: &Mutex<BTreeSet<String>>) -
         until("the restarted node", async || node.up().is_some()).await?;
     }
     let is_exported =
-        |node: &Arc<SimNode>| internals(node).is_ok_and(|it| phase_of(&it.meta.view()) == Phase::Exported);
+        |node: &Arc<SimNode>| internals(node).is_ok_and(|handles| phase_of(&handles.meta.view()) == Phase::Exported);
     until("the export", async || world.nodes().iter().all(is_exported))
         .await
         .context("violated: export")

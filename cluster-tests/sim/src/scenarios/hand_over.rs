@@ -93,7 +93,8 @@ pub(super) async fn restarts(cluster: &TestCluster) -> anyhow::Result<()> {
 
 /// Moves the replicas of a shard's leader to a new node.
 pub(super) async fn replica_moves(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, (_, [leader, other, _])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (_, [leader, other, _]) = cluster.roles().await?;
     world.add_node();
     until("the new node", async || is_formed(world)).await?;
     let request = LeaveNodeRequest {
@@ -105,7 +106,7 @@ pub(super) async fn replica_moves(cluster: &TestCluster) -> anyhow::Result<()> {
         admin(world, &other)
             .leave_node(request)
             .await
-            .is_ok_and(|it| it.get_ref().replicas_left == 0)
+            .is_ok_and(|response| response.get_ref().replicas_left == 0)
     };
     until("the node to leave", has_left).await?;
     world.drop_node(leader.number);

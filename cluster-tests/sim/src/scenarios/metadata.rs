@@ -308,7 +308,7 @@ pub(super) async fn put_without_grace(node: &SimNode, namespace: record::Namespa
         next = changed
             .map_err(|rejection| anyhow!(rejection.message))?
             .namespace
-            .filter(|it| it.retention_grace.is_some());
+            .filter(|namespace| namespace.retention_grace.is_some());
     }
     Ok(())
 }

@@ -175,7 +175,9 @@ pub(super) async fn over_late_start(seed: u64) -> anyhow::Result<()> {
     super::freeze_metadata(&stale)?;
     let start_late = async {
         until("the deletion", async || {
-            meta.view().namespace(NAMESPACE).is_some_and(|it| it.is_deleted())
+            meta.view()
+                .namespace(NAMESPACE)
+                .is_some_and(|namespace| namespace.is_deleted())
         })
         .await?;
         cluster.start_workflow_at(&stale).await?;
@@ -400,7 +402,7 @@ async fn reach(cluster: &TestCluster, phase: Phase, attempt: u64) -> anyhow::Res
             Instant::now() < end,
             "violated: migration: it does not reach {phase:?}: {migration:?}"
         );
-        if migration.phase() == Phase::Copying && migration.cutover.is_none_or(|it| it.finished.is_some()) {
+        if migration.phase() == Phase::Copying && migration.cutover.is_none_or(|cutover| cutover.finished.is_some()) {
             let pause_max = script::millis(20_000);
             let watch = script::millis(4_000);
             let quiet = script::millis(0);
@@ -526,7 +528,7 @@ impl Application {
             let Some(task) = client.succeeded(INVARIANT, "a poll", Some(polled)) else {
                 return;
             };
-            let Some(workflow_id) = task.workflow_execution.map(|it| it.workflow_id) else {
+            let Some(workflow_id) = task.workflow_execution.map(|execution| execution.workflow_id) else {
                 continue;
             };
             let (commands, millis) = match workflow_id.as_str() {
@@ -559,7 +561,7 @@ impl Application {
             let Some(task) = client.succeeded(INVARIANT, "a poll", Some(polled)) else {
                 return;
             };
-            let Some(workflow_id) = task.workflow_execution.map(|it| it.workflow_id) else {
+            let Some(workflow_id) = task.workflow_execution.map(|execution| execution.workflow_id) else {
                 continue;
             };
             sleep(client.rng.millis(0..=700)).await;
@@ -595,10 +597,8 @@ impl Application {
     /// Checks that each acknowledged effect is in its history, that no effect is there twice, and that each started
     /// workflow has completed after signaling the receiver.
     async fn check(&self) -> anyhow::Result<()> {
-        let (workflows, acknowledged) = (
-            self.workflows.lock().clone(),
-            std::mem::take(&mut *self.acknowledged.lock()),
-        );
+        let workflows = self.workflows.lock().clone();
+        let acknowledged = std::mem::take(&mut *self.acknowledged.lock());
         let ids: BTreeSet<&String> = workflows.iter().chain(acknowledged.iter().map(|(id, _)| id)).collect();
         let mut recorded = BTreeSet::new();
         for id in ids {
@@ -630,7 +630,7 @@ impl Application {
         let is_sent = |name: &str| name.starts_with(script::EXTERNAL_SIGNAL_PREFIX);
         let sent = recorded
             .iter()
-            .filter(|(_, it)| matches!(it, Effect::Signal(name) if is_sent(name)))
+            .filter(|(_, effect)| matches!(effect, Effect::Signal(name) if is_sent(name)))
             .count();
         ensure!(
             sent == workflows.len(),
@@ -665,10 +665,14 @@ impl Application {
 impl Effect {
     fn of(event: HistoryEvent) -> Option<Self> {
         match event.attributes? {
-            Attributes::WorkflowExecutionSignaledEventAttributes(it) => Some(Self::Signal(it.signal_name)),
-            Attributes::WorkflowTaskCompletedEventAttributes(it) => Some(Self::WorkflowTask(it.started_event_id)),
-            Attributes::ActivityTaskCompletedEventAttributes(it) => {
-                Some(Self::Activity(script::text(it.result.as_ref())))
+            Attributes::WorkflowExecutionSignaledEventAttributes(attributes) => {
+                Some(Self::Signal(attributes.signal_name))
+            }
+            Attributes::WorkflowTaskCompletedEventAttributes(attributes) => {
+                Some(Self::WorkflowTask(attributes.started_event_id))
+            }
+            Attributes::ActivityTaskCompletedEventAttributes(attributes) => {
+                Some(Self::Activity(script::text(attributes.result.as_ref())))
             }
             _ => None,
         }

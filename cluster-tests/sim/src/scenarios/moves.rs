@@ -56,7 +56,8 @@ pub(super) async fn replace_all(seed: u64) -> anyhow::Result<()> {
 /// A move whose target the shard's leader cannot reach is reported. Once there is another node, that takes its place.
 pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
     let (cluster, _) = with_slow_snapshots(seed, 20).await?;
-    let (world, (_, [leader, meta_leader, third])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (_, [leader, meta_leader, third]) = cluster.roles().await?;
     let target = cluster.join().await?;
     tokio::spawn(leave(Arc::clone(world), Arc::clone(&third)));
     let shows = async |holds: &dyn Fn(&ClusterView) -> bool| {
@@ -94,7 +95,8 @@ pub(super) async fn stuck(seed: u64) -> anyhow::Result<()> {
 /// An operator's move continues after all nodes have lost power, although its target is the last to return.
 pub(super) async fn across_power_failure(seed: u64) -> anyhow::Result<()> {
     let (cluster, _) = with_slow_snapshots(seed, 20).await?;
-    let (world, (group_id, [_, meta_leader, source])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (group_id, [_, meta_leader, source]) = cluster.roles().await?;
     let old = world.nodes();
     let target = cluster.join().await?;
     let ids = source.id().zip(target.id()).context("a node has no id")?;
@@ -123,7 +125,8 @@ pub(super) async fn across_power_failure(seed: u64) -> anyhow::Result<()> {
 /// A leader whose metadata predates a move does not undo it.
 pub(super) async fn stale_leader(seed: u64) -> anyhow::Result<()> {
     let (cluster, _) = with_slow_snapshots(seed, 20).await?;
-    let (world, (shard, [leader, meta_leader, stale])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (shard, [leader, meta_leader, stale]) = cluster.roles().await?;
     let target = cluster.join().await?;
     world.network.cut_both(&stale.host, &meta_leader.host);
     tokio::spawn(leave(Arc::clone(world), leader));
@@ -149,7 +152,8 @@ pub(super) async fn stale_leader(seed: u64) -> anyhow::Result<()> {
 /// Without `--force`, a dead node is removed only after minutes, and only if enough other nodes run.
 pub(super) async fn guarded_removal(seed: u64) -> anyhow::Result<()> {
     let (cluster, _) = with_slow_snapshots(seed, 0).await?;
-    let (world, (_, [_, meta_leader, dead])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (_, [_, meta_leader, dead]) = cluster.roles().await?;
     let request = RemoveNodeRequest {
         node_id: dead.id().context("no id")?,
         ..Default::default()
@@ -178,7 +182,8 @@ pub(super) async fn guarded_removal(seed: u64) -> anyhow::Result<()> {
 pub(super) async fn rebuild_across_meta_leaders(seed: u64) -> anyhow::Result<()> {
     const DELAY: Duration = Duration::from_secs(100);
     let (cluster, _) = with_slow_snapshots(seed, 0).await?;
-    let (world, (_, [.., dead])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (_, [.., dead]) = cluster.roles().await?;
     cluster
         .configure(ConfigurePlacement {
             rebuild_after: DELAY.try_into().ok(),

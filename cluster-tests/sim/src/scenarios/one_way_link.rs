@@ -11,7 +11,8 @@ use crate::nemesis::admin;
 
 /// The shard's preferred leader restarts at an address that only the node without any leadership cannot reach.
 pub(super) async fn preferred_leader_restarts(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, (shard, [preferred, meta_leader, third])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (shard, [preferred, meta_leader, third]) = cluster.roles().await?;
     preferred.request_shutdown();
     until("the stop", async || preferred.has_stopped()).await?;
     world.crash(&preferred, false);
@@ -38,7 +39,8 @@ pub(super) async fn preferred_leader_restarts(cluster: &TestCluster) -> anyhow::
 
 /// A restarted node cannot connect to a drained one, which declines leadership but is still a voter.
 pub(super) async fn drained_peer(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (world, (_, [restarted, meta_leader, drained])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (_, [restarted, meta_leader, drained]) = cluster.roles().await?;
     let node_id = drained.id().context("the node has no id")?;
     admin(world, &meta_leader)
         .drain_node(DrainNodeRequest { node_id })

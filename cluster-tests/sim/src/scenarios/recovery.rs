@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_engine::metadata::META_GROUP;
-use bristlecone_node::recovery::{Disk, Problem, Recovery, Report};
+use bristlecone_node::recovery::survivors::{Disk, Problem, Recovery, Report};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{Command, RequestCancelExternalWorkflowExecutionCommandAttributes};

@@ -176,7 +176,7 @@ pub(super) async fn of_a_leave_with_a_stale_voter(cluster: &TestCluster) -> anyh
         client
             .leave_node(timed(leave))
             .await
-            .is_ok_and(|it| it.get_ref().replicas_left == 0)
+            .is_ok_and(|response| response.get_ref().replicas_left == 0)
     };
     until("the node to leave", has_left).await.context("violated: moves")
 }

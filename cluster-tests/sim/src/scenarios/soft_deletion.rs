@@ -109,7 +109,7 @@ pub(super) async fn stops_and_resumes(cluster: &TestCluster) -> anyhow::Result<(
         let fired = events
             .iter()
             .find(|event| event.event_type() == expected)
-            .and_then(|it| it.event_time);
+            .and_then(|event| event.event_time);
         ensure!(
             fired.is_some_and(|fired| (due - CLOCK_SKEW_MAX..due + 5).contains(&fired.seconds)),
             "violated: soft-deletion: {id} has {expected:?} at {fired:?}, and the restore was at {restored}"

@@ -225,7 +225,8 @@ pub(super) async fn behind_snapshots(seed: u64) -> anyhow::Result<()> {
         ..Options::draw(seed)
     };
     let cluster = TestCluster::with_options(options).await?;
-    let (world, (shard, [leader, _, lagging])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (shard, [leader, _, lagging]) = cluster.roles().await?;
     cluster.start_workflows(WORKFLOWS).await?;
     lagging.store().flush()?;
     world.crash(&lagging, false);
@@ -341,7 +342,8 @@ pub(super) async fn during_leave(seed: u64) -> anyhow::Result<()> {
     .await?;
     cluster.supervise();
     cluster.freeze(true).await?;
-    let (world, (shard, [leader, _, leaving])) = (&cluster.world, cluster.roles().await?);
+    let world = &cluster.world;
+    let (shard, [leader, _, leaving]) = cluster.roles().await?;
     cluster.join().await?;
     cluster.start_workflows(WORKFLOWS).await?;
     let parent = widest(&cluster)?;

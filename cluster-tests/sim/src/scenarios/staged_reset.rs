@@ -34,7 +34,8 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     cluster.supervise();
     let world = &cluster.world;
     let reset = long_run(&cluster, &tenant, "long").await?;
-    let (mut client, mut sender) = (client(&cluster, "reset"), client(&cluster, "signals"));
+    let mut sender = client(&cluster, "signals");
+    let mut client = client(&cluster, "reset");
     let resetting = async {
         let outcome = call!(client, "staging", reset_workflow_execution, reset.clone());
         client
@@ -84,7 +85,7 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
     let is_whole = async |client: &mut Client| {
         let names = signal_names(client, &tenant, &new.run_id).await?;
         ensure!(
-            names.iter().cloned().eq((0..sent).map(|it| it.to_string())),
+            names.iter().cloned().eq((0..sent).map(|number| number.to_string())),
             "violated: staging: signals {names:?}"
         );
         Ok(())

@@ -42,14 +42,12 @@ struct Primary {
 /// while an operator at each node promotes the standby.
 pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
     let primary = Primary::new(seed, 1).await?;
-    let (
-        Primary {
-            cluster,
-            bank,
-            repository,
-        },
-        world,
-    ) = (&primary, &primary.cluster.world);
+    let Primary {
+        cluster,
+        bank,
+        repository,
+    } = &primary;
+    let world = &primary.cluster.world;
     let workload = (bank.spawn_workers(), bank.spawn_clients());
     let site = Site::start(
         world,
@@ -88,12 +86,10 @@ pub(super) async fn under_faults(seed: u64) -> anyhow::Result<()> {
 /// One node is down until its log has been pruned, and the store of another is corrupt.
 pub(super) async fn after_gap_and_corruption(seed: u64) -> anyhow::Result<()> {
     let primary = Primary::new(seed, 1).await?;
-    let (
-        Primary {
-            cluster, repository, ..
-        },
-        world,
-    ) = (&primary, &primary.cluster.world);
+    let Primary {
+        cluster, repository, ..
+    } = &primary;
+    let world = &primary.cluster.world;
     let site = primary.standby(3).await?;
     let node = cluster.other(&[])?;
     let absent = &site.nodes[0];
@@ -201,7 +197,8 @@ pub(super) async fn unreachable_first_member(seed: u64) -> anyhow::Result<()> {
 /// A switchover waits for the primary's hold, and loses no acknowledged write.
 pub(super) async fn switchover(seed: u64) -> anyhow::Result<()> {
     let primary = Primary::new(seed, 3).await?;
-    let (Primary { cluster, bank, .. }, site) = (&primary, primary.standby(3).await?);
+    let Primary { cluster, bank, .. } = &primary;
+    let site = primary.standby(3).await?;
     let workload = (bank.spawn_workers(), bank.spawn_clients());
     let hold = async {
         sleep(Rng::of(seed, "hold").millis(5_000..=10_000)).await;
@@ -323,7 +320,9 @@ pub(super) async fn concurrent_takeovers(seed: u64) -> anyhow::Result<()> {
         .set_fault(Some(Fault::Delay(Duration::from_millis(100))));
     let outcomes = join_all(sites.iter().map(|site| site.take_over(seed.is_multiple_of(2)))).await;
     ensure!(
-        outcomes.iter().any(|it| it.as_ref().is_err_and(names_a_successor)),
+        outcomes
+            .iter()
+            .any(|outcome| outcome.as_ref().is_err_and(names_a_successor)),
         "violated: takeover: {outcomes:?}"
     );
     let records = primary.repository.takeovers().await?;
@@ -384,7 +383,7 @@ pub(super) async fn slow_store(seed: u64) -> anyhow::Result<()> {
 
 fn check_warning(notes: &[String]) -> anyhow::Result<()> {
     ensure!(
-        notes.iter().any(|it| it.contains("another successor")),
+        notes.iter().any(|note| note.contains("another successor")),
         "violated: takeover: no warning in {notes:?}"
     );
     Ok(())
@@ -427,7 +426,7 @@ impl Primary {
             self.repository
                 .find_point(&PointSelector::Latest)
                 .await
-                .is_ok_and(|it| it != before)
+                .is_ok_and(|point| point != before)
         })
         .await
     }
@@ -448,7 +447,7 @@ impl Primary {
         until("a base", async || {
             first_point(&self.repository)
                 .await
-                .is_ok_and(|it| it.base_id != before.base_id)
+                .is_ok_and(|point| point.base_id != before.base_id)
         })
         .await
     }
@@ -458,7 +457,7 @@ impl Primary {
         let newest = first_point(&self.repository).await?;
         for node in nodes {
             let followed = until("a follower", async || {
-                point_of(node).is_some_and(|it| it.id >= newest.id)
+                point_of(node).is_some_and(|point| point.id >= newest.id)
             })
             .await;
             self.cluster.check().and(followed).context("violated: standby")?;

@@ -145,7 +145,7 @@ async fn check(cluster: &TestCluster, node: &Arc<SimNode>, namespace: &str) -> a
             listed.extend(
                 page.queues
                     .into_iter()
-                    .map(|it| (it.name, it.total.unwrap_or_default().backlog_count)),
+                    .map(|queue| (queue.name, queue.total.unwrap_or_default().backlog_count)),
             );
             request.next_page_token = page.next_page_token;
             if request.next_page_token.is_empty() {

@@ -58,7 +58,7 @@ pub(super) async fn beside_a_bystander(cluster: &TestCluster) -> anyhow::Result<
         let commands = script::decide(&id, &events);
         open -= commands
             .iter()
-            .filter(|it| it.command_type() == CommandType::CompleteWorkflowExecution)
+            .filter(|command| command.command_type() == CommandType::CompleteWorkflowExecution)
             .count();
         let completion = RespondWorkflowTaskCompletedRequest {
             task_token: task.task_token,

@@ -74,7 +74,8 @@ async fn restore_across_split(mut cluster: TestCluster, delay: Duration) -> anyh
 }
 
 async fn restore(mut cluster: TestCluster, last: usize, elections: usize) -> anyhow::Result<()> {
-    let (world, (shard, _)) = (&Arc::clone(&cluster.world), cluster.roles().await?);
+    let world = &Arc::clone(&cluster.world);
+    let (shard, _) = cluster.roles().await?;
     let originals = world.nodes();
     let copy = |node: &SimNode| node.copy(node.number + COPY_OFFSET, world.started_at);
     write(&cluster, &originals[0], "before", 3).await?;

@@ -164,7 +164,7 @@ pub(super) async fn many_at_once(cluster: &TestCluster) -> anyhow::Result<()> {
         meta.view()
             .concurrency_limits()
             .iter()
-            .all(|(_, _, it)| it.workflow_types.values().all(|it| !it.is_counting))
+            .all(|(_, _, limits)| limits.workflow_types.values().all(|limit| !limit.is_counting))
     };
     until("the counts", is_counted).await?;
     let took = began.elapsed();
@@ -319,7 +319,7 @@ async fn work(mut api: Service, running: Running) {
         let events = task.history.unwrap_or_default().events;
         let is_child = matches!(
             events.first().and_then(|event| event.attributes.as_ref()),
-            Some(Attributes::WorkflowExecutionStartedEventAttributes(it)) if it.parent_workflow_execution.is_some()
+            Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) if started.parent_workflow_execution.is_some()
         );
         let commands = if is_child {
             vec![script::complete("")]

@@ -143,7 +143,8 @@ fn filters() {
             assert_eq!(Filter::from_text(&filter.to_string()), Ok(filter.clone()), "{filter}");
             let matches = filter.matches(&execution);
             filter.sort_values(&execution);
-            let plans = (filter.plans(bristlecone_query::INDEX_VERSION), filter.plan_in_order(0));
+            let version = bristlecone_query::INDEX_VERSION;
+            let plans = (filter.plans(version), filter.plan_in_order(version));
             verdict = Verdict::Accepted(format!("{matches} {plans:?} {}", filter.is_countable_from_counters()));
         }
         verdict

@@ -92,7 +92,10 @@ fn event(event_id: i64, (kind, attributes): &(&str, Value)) -> HistoryEvent {
 
 /// Returns the run as it was before the event `end`.
 fn run_until(end: i64) -> ImportRun {
-    let all: Vec<HistoryEvent> = (1..).zip(&events()).map(|(id, it)| event(id, it)).collect();
+    let all: Vec<HistoryEvent> = (1..)
+        .zip(&events())
+        .map(|(id, attributes)| event(id, attributes))
+        .collect();
     let mut state = RunState {
         next_event_id: end,
         transitions: end,

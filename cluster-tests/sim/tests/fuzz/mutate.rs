@@ -37,11 +37,10 @@ fn mutate(bytes: &mut Vec<u8>, rng: &mut Rng, of: &[Vec<u8>], dictionary: &[&str
     let end = (at + place(rng, 32)).min(bytes.len());
     if rng.per_mille(15) {
         // Repeat a fragment many times, to produce deep nesting or long lists.
-        let word = rng
-            .pick(dictionary)
-            .filter(|_| at.is_multiple_of(2))
-            .map(|word| word.as_bytes().to_vec());
-        let piece = word.unwrap_or_else(|| bytes.iter().skip(at).take(1 + at % 5).copied().collect());
+        let piece = match rng.pick(dictionary) {
+            Some(word) if at.is_multiple_of(2) => word.as_bytes().to_vec(),
+            _ => bytes.iter().skip(at).take(1 + at % 5).copied().collect(),
+        };
         let times = 1 << rng.between(3..=12);
         bytes.splice(at..at, piece.repeat(times));
         return;

@@ -8,11 +8,11 @@ use bristlecone_engine::shard::rows::write;
 use bristlecone_machine::entity::ReceiptKey;
 use bristlecone_machine::{Row, deadline};
 use bristlecone_proto::entity::{EntityId, Send};
-use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{HistoryEvent, WorkflowExecutionStartedEventAttributes};
+use bristlecone_proto::{Message, record, reply};
 use bristlecone_storage::state::keys::Slot;
 use bristlecone_storage::state::{Batch, BatchBuilder, ModelOptions, ModelStore, Op, StateStore};
 use bristlecone_storage::vfs::ModelVfs;
@@ -63,6 +63,7 @@ fn stored() -> Vec<Row> {
     };
     let activity = record::Activity {
         activity_id: "a".into(),
+        first_scheduled_time: at,
         scheduled_time: at,
         ..record::Activity::default()
     };
@@ -77,7 +78,7 @@ fn stored() -> Vec<Row> {
             key: receipt,
             receipt: Some(
                 record::Receipt {
-                    reply: Bytes::from_static(b"x"),
+                    reply: reply::done().encode_to_vec().into(),
                 }
                 .into(),
             ),
@@ -87,6 +88,8 @@ fn stored() -> Vec<Row> {
             send: Some(
                 Send {
                     run_id: run_id.clone(),
+                    target: Some(id()),
+                    input: Some(Default::default()),
                     ..Send::default()
                 }
                 .into(),
@@ -135,6 +138,9 @@ fn stored() -> Vec<Row> {
         Row::Schedule(Some(
             record::Schedule {
                 schedule_id: "s".into(),
+                spec: Some(Default::default()),
+                action: Some(Default::default()),
+                policies: Some(Default::default()),
                 ..Default::default()
             }
             .into(),
@@ -142,6 +148,8 @@ fn stored() -> Vec<Row> {
         Row::ScheduleHead(Some(
             record::ScheduleHead {
                 wake: at,
+                state: Some(Default::default()),
+                processed: at,
                 ..Default::default()
             }
             .into(),

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use bristlecone_base::config::{DynamicConfig, Settings, TaskType};
+use bristlecone_config::{DynamicConfig, Settings, TaskType};
 
 use crate::target::{Target, Verdict};
 

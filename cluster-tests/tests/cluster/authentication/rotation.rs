@@ -65,7 +65,7 @@ async fn keys_follow_the_provider_and_survive_its_outages() {
     };
     let (current, ..) = tokio::join!(
         rotate(&client, &secure, &rotating),
-        withdraw(&client, &plain),
+        revoke(&client, &plain),
         join_all(broken.iter().map(|(issuer, _)| rejected(issuer))),
         rejected("untrusted"),
     );
@@ -137,9 +137,9 @@ async fn rotate(client: &Client, provider: &Provider, issuer: &str) -> SigningKe
     new
 }
 
-/// Replaces a key without changing its id, and then withdraws it. Only the periodic refresh can notice the withdrawal,
+/// Replaces a key without changing its id, and then revokes it. Only the periodic refresh can notice the revocation,
 /// because the token is cached. The issuer's other key set is down throughout.
-async fn withdraw(client: &Client, provider: &Provider) {
+async fn revoke(client: &Client, provider: &Provider) {
     let mut token = String::new();
     for key in ["same"; 2].map(|id| SigningKey::generate(id, Algorithm::ES256)) {
         provider.serve("/periodic", &key_set(&[&key]));

@@ -295,7 +295,9 @@ async fn no_successful_change_is_missing_during_a_tenants_flood_or_after_a_crash
         .into_iter()
         .filter(|record| record["outcome"] == "started")
         .collect();
-    let (effects, begun): (Vec<_>, Vec<_>) = begun.into_iter().partition(|it| it["service"] == "bristlecone.shard");
+    let (effects, begun): (Vec<_>, Vec<_>) = begun
+        .into_iter()
+        .partition(|record| record["service"] == "bristlecone.shard");
     let methods: Value = effects.iter().map(|record| record["method"].clone()).collect();
     assert_eq!(methods, json!(["TerminateRun", "TerminateRun", "DeleteRun"]));
     assert!(begun.iter().filter(|record| record["caller"] == "shop").count() >= 1_500);

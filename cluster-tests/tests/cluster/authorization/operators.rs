@@ -269,7 +269,8 @@ async fn deleting_and_registering_a_namespace_renews_no_quota() {
 /// Asserts that a request is denied because it needs a cluster admin.
 async fn overruled<Q: Name + Debug>(tenant: &Client, request: &Q) {
     let outcome = tenant.send(request).await;
-    let is_overruled = |it: &Status| it.code() == Code::PermissionDenied && it.message().contains("cluster admin");
+    let is_overruled =
+        |status: &Status| status.code() == Code::PermissionDenied && status.message().contains("cluster admin");
     assert!(outcome.as_ref().is_err_and(is_overruled), "{request:?}: {outcome:?}");
 }
 

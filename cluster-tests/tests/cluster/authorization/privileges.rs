@@ -149,8 +149,9 @@ async fn an_issuer_grants_no_more_than_its_cap() {
     secured.cluster.start_all();
     let greedy = secured.client(1, "greedy", &["temporal-system:admin", "shop:admin", "bank:admin"]);
     let identity: WhoAmIResponse = greedy.call(&WhoAmIRequest {}).await.expect("accepted");
-    let is_strong =
-        |it: &&String| it.ends_with(":admin") || it.ends_with(":write") || it.starts_with("temporal-system");
+    let is_strong = |permission: &&String| {
+        permission.ends_with(":admin") || permission.ends_with(":write") || permission.starts_with("temporal-system")
+    };
     assert_eq!(
         identity.permissions.iter().filter(is_strong).collect::<Vec<_>>(),
         ["shop:write"]
@@ -277,7 +278,8 @@ async fn only_listed_namespaces_call_an_endpoint_and_only_its_handler_completes(
         task_queue: queue("handler")
     });
     let task: PollNexusTaskQueueResponse = root.call(&poll).await.expect("a task");
-    let Some(nexus::request::Variant::StartOperation(request)) = task.request.and_then(|it| it.variant) else {
+    let Some(nexus::request::Variant::StartOperation(request)) = task.request.and_then(|request| request.variant)
+    else {
         panic!("the task starts no operation");
     };
     let started = message!(Async { operation_token: "t" });
@@ -334,7 +336,7 @@ async fn only_listed_namespaces_call_an_endpoint_and_only_its_handler_completes(
                 described
                     .callbacks
                     .iter()
-                    .any(|it| it.last_attempt_complete_time.is_some()),
+                    .any(|callback| callback.last_attempt_complete_time.is_some()),
                 "{described:?}"
             );
             Ok(())

@@ -261,7 +261,7 @@ async fn a_termination_waits_for_a_broken_log_while_other_work_continues() {
         (CommandType::CompleteWorkflowExecution, done),
     )
     .await;
-    node.wait_for_log("shards terminate and delete nothing").await;
+    node.wait_for_log("cannot terminate or delete runs").await;
     for number in 0..10 {
         root.send(&start(BANK, &number.to_string())).await.expect("started");
     }

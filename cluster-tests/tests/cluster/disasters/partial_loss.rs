@@ -41,7 +41,7 @@ async fn surviving_shards_keep_the_writes_that_no_backup_has() {
         let shard = status
             .shards
             .iter()
-            .find(|it| it.group_id == shard_of(&status, &namespace, id))
+            .find(|shard| shard.group_id == shard_of(&status, &namespace, id))
             .expect("a shard");
         survivors
             .iter()
@@ -69,7 +69,7 @@ async fn surviving_shards_keep_the_writes_that_no_backup_has() {
         let groups = plan["report"]["groups"].as_array().expect("a list");
         let shard = groups
             .iter()
-            .find(|it| it["group_id"] == status.shards[0].group_id)
+            .find(|group| group["group_id"] == status.shards[0].group_id)
             .expect("listed");
         assert!(
             shard["sources"][0]["data_dir"].is_null() && shard["lost_slots"][0].is_null(),

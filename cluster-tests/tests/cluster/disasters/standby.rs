@@ -170,7 +170,7 @@ async fn rehearse(operator: &mut Operator, primary: &mut Cluster) {
     operator.read("standby status --address $REHEARSAL", "/point").await;
     operator.run(&promote);
     let takeover = operator.output("bristlecone cluster resume --address $REHEARSAL --take-over $OLD_ID --force");
-    crate::assert_error(&takeover, "no clone");
+    crate::assert_error(&takeover, "is a clone, or was not created from a backup");
 }
 
 /// Returns whether the task that no worker takes is dispatched.
@@ -185,8 +185,8 @@ async fn poll_witness(api: Api) -> bool {
         ..Default::default()
     };
     let polled = api
-        .call(request, |mut client, it| async move {
-            client.poll_workflow_task_queue(it).await
+        .call(request, |mut client, request| async move {
+            client.poll_workflow_task_queue(request).await
         })
         .await;
     polled.is_ok_and(|task| !task.task_token.is_empty())

@@ -146,7 +146,7 @@ async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive(
     let parts = || {
         files(uri.trim_start_matches("file://"))
             .into_iter()
-            .filter(|it| it.contains(&base) && it.contains(".part-"))
+            .filter(|file| file.contains(&base) && file.contains(".part-"))
             .count()
     };
     archive(&["verify"]);

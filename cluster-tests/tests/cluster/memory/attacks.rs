@@ -347,7 +347,9 @@ pub async fn unread_responses(hostile: &Hostile) {
     let request = || raw_request::<GetWorkflowExecutionHistoryRequest>(Body::new(Full::new(message.clone())));
     let calls = join_all((0..size(300, 1_000)).map(|_| channel.clone().oneshot(request())));
     let responses = within("the headers of all responses", TIMEOUT, calls).await;
-    let code = |response: &http::Response<Body>| tonic::Status::from_header_map(response.headers()).map(|it| it.code());
+    let code = |response: &http::Response<Body>| {
+        tonic::Status::from_header_map(response.headers()).map(|status| status.code())
+    };
     let codes: Vec<_> = responses
         .iter()
         .map(|response| code(response.as_ref().expect("a response arrives")))

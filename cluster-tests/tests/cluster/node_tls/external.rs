@@ -158,7 +158,7 @@ async fn certificates_and_cas_are_replaced_under_load() {
     for (pair, message) in [
         (
             new.issue("billing", |_| {}),
-            "lacks the subject alternative name bristlecone-peer",
+            "is missing the subject alternative name bristlecone-peer",
         ),
         (new.issue(NAME, server_only), "allow both serverAuth and clientAuth"),
         (new.issue(NAME, expired), "expired at 2020-01-01"),

@@ -87,7 +87,11 @@ async fn each_attempt_reads_only_what_the_earlier_ones_have_not_loaded() {
                 .iter()
                 .any(|group| file.to_string_lossy().contains(group))
         });
-        files.sort_by_key(|file| file.metadata().and_then(|it| it.modified()).expect("readable"));
+        files.sort_by_key(|file| {
+            file.metadata()
+                .and_then(|metadata| metadata.modified())
+                .expect("readable")
+        });
         files
     };
     for id in (0..LARGE_WORKFLOWS).map(|number| number.to_string()) {

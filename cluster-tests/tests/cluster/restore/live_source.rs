@@ -83,8 +83,8 @@ async fn a_running_source_prevents_the_resume_and_its_later_runs_are_marked_in_t
         ..Default::default()
     };
     let mut runs = until("four archived runs", RECOVERY_TIMEOUT, || async {
-        let listed = new.call(request.clone(), |mut client, it| async move {
-            client.list_archived_workflow_executions(it).await
+        let listed = new.call(request.clone(), |mut client, request| async move {
+            client.list_archived_workflow_executions(request).await
         });
         let runs = listed.await?.executions;
         ensure!(runs.len() == 4, "{runs:?}");
@@ -94,7 +94,7 @@ async fn a_running_source_prevents_the_resume_and_its_later_runs_are_marked_in_t
     runs.retain(|run| {
         run.memo
             .as_ref()
-            .is_some_and(|it| it.fields.contains_key("BristleconeDiscardedByRestoreTo"))
+            .is_some_and(|memo| memo.fields.contains_key("BristleconeDiscardedByRestoreTo"))
     });
     let marked: Vec<String> = runs
         .into_iter()

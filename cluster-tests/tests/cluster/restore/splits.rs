@@ -45,7 +45,7 @@ async fn nothing_is_lost_on_either_side_of_two_splits() {
     let base_dirs = fs::read_dir(dir.join("backups"))
         .expect("readable")
         .flatten()
-        .map(|it| it.path().join("bases"));
+        .map(|entry| entry.path().join("bases"));
     let bases: usize = base_dirs
         .filter_map(|bases| fs::read_dir(bases).ok())
         .map(Iterator::count)

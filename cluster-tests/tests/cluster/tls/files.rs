@@ -71,7 +71,7 @@ fn a_port_beyond_loopback_needs_protection_or_insecure() {
     }
     assert_error(
         &run(certs, &format!("start-dev --ip {REMOTE} --tls-dir .")),
-        "lacks authorization",
+        "is missing authorization",
     );
     let secured = format!("start-dev --ip {REMOTE} --tls-dir . --auth-config auth.toml");
     assert_error(&run(certs, &secured), "cannot listen on");

@@ -135,7 +135,9 @@ impl AuditFile {
             may_use_reserve,
             synced,
         });
-        outcome.await.unwrap_or_else(|_| Err("its thread has ended".to_owned()))
+        outcome
+            .await
+            .unwrap_or_else(|_| Err("the writer thread has ended".to_owned()))
     }
 
     pub fn reopen(&self) {

@@ -1,4 +1,7 @@
-//! The records of what the shards on this node terminate and delete. `bristlecone_engine::shard::audit` finds those.
+//! Writes the audit records for the runs that this node's shards terminate or delete.
+//!
+//! `bristlecone_engine::shard::audit` finds these removals in a shard's batch, and the shard waits for their records
+//! before it proposes the batch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -105,7 +108,8 @@ impl AuditLog {
         if self.removals.failure.lock().replace(reason.to_owned()).is_none() {
             tracing::error!(
                 reason,
-                "cannot write the audit log; audited calls fail, and shards terminate and delete nothing"
+                "cannot write the audit log; until that is fixed, audited calls fail, and the shards on this node \
+                 cannot terminate or delete runs"
             );
             self.removals.has_work.notify_one();
         }

@@ -1,4 +1,5 @@
-//! The keys in `--admin-key-file`, which have the cluster's admin role and need no quorum.
+//! Loads and checks the keys in `--admin-key-file`, which have the cluster-wide admin role. Each node reads its own
+//! file, so these keys work even when the cluster has no quorum.
 
 use std::fmt::{self, Debug, Formatter};
 use std::path::Path;

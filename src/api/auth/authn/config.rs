@@ -220,7 +220,7 @@ impl JwtEntry {
             permissions_regex: self.permissions_regex.as_deref().map(permissions_regex).transpose()?,
             permissions_max: self
                 .max_permissions
-                .map(|all| all.iter().map(|it| cap(it)).collect())
+                .map(|all| all.iter().map(|permission| cap(permission)).collect())
                 .transpose()?,
             lifetime_max: duration(
                 "max-token-lifetime",

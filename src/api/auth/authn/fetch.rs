@@ -247,7 +247,7 @@ pub(super) async fn read_body(mut response: reqwest::Response) -> anyhow::Result
 }
 
 fn read_key_set(path: &Path) -> anyhow::Result<Vec<PublicKey>> {
-    let read = || jwks::parse(bristlecone_base::config::read_file(path)?.as_bytes());
+    let read = || jwks::parse(bristlecone_base::config_file::read_file(path)?.as_bytes());
     read().with_context(|| format!("key set {}", path.display()))
 }
 

@@ -184,9 +184,10 @@ impl Issuer {
             }
         };
         // Calls that have no namespace are authorized with an empty name, which a permission must not match.
-        role_named(role)
-            .filter(|_| !namespace.is_empty())
-            .map(|role| (namespace, role))
+        if namespace.is_empty() {
+            return None;
+        }
+        role_named(role).map(|role| (namespace, role))
     }
 
     /// Refreshes all key sets, but returns as soon as `is_done`. Returns `false` if one could not be refreshed.

@@ -1,17 +1,19 @@
-//! Keeps the last good copy of one key set, and refreshes it periodically and on request.
+//! Keeps the last good copy of one set of a JWT issuer's signing keys, with which `issuer.rs` verifies tokens. A
+//! background task refreshes the set periodically, and when a token names an unknown key.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_base::single_flight::SingleFlight;
 use bristlecone_runtime::Tasks;
 use bristlecone_runtime::retry::RetryPolicy;
 use parking_lot::RwLock;
 use tokio::sync::Semaphore;
 
+use super::REFRESH_WAIT_MAX;
 use super::fetch::KeyLocation;
 use super::jwks::PublicKey;
-use super::rounds::Rounds;
 
 /// Minimum time between two fetches that tokens cause. Anyone can send such a token.
 const REFRESH_PAUSE: Duration = Duration::from_secs(2);
@@ -27,7 +29,8 @@ const READS_MAX: usize = 2;
 pub(super) struct KeySource {
     pub location: KeyLocation,
     current: RwLock<KeySet>,
-    fetches: Rounds,
+    /// The result of each round is whether the fetch succeeded.
+    fetches: SingleFlight<bool>,
     waiters: Semaphore,
 }
 
@@ -49,7 +52,7 @@ impl KeySource {
         Self {
             location,
             current,
-            fetches: Rounds::default(),
+            fetches: SingleFlight::default(),
             waiters: Semaphore::new(WAITERS_MAX),
         }
     }
@@ -77,13 +80,16 @@ impl KeySource {
 
     /// Waits for a refresh, or until `is_done`. Returns `false` if the keys could not be refreshed in time.
     pub async fn refresh(&self, is_done: impl Fn() -> bool) -> bool {
-        self.fetches.wait(&self.waiters, is_done).await
+        self.fetches
+            .request_and_wait(&self.waiters, REFRESH_WAIT_MAX, is_done)
+            .await
     }
 
     /// Fetches the keys now, every `interval`, and on request. Never ends.
     pub async fn run(self: Arc<Self>, issuer: String, interval: Duration, tasks: Tasks) {
         let threads = Arc::new(Semaphore::new(READS_MAX));
         let mut last_error = None;
+        let mut retries = RETRY.begin();
         loop {
             let fetch = async {
                 let outcome = self
@@ -98,21 +104,19 @@ impl KeySource {
                 );
                 last_error.is_none()
             };
-            let succeeded = self.fetches.run(fetch).await;
-            self.fetches
-                .rest(
-                    REFRESH_PAUSE,
-                    if succeeded {
-                        interval
-                    } else {
-                        interval.min(RETRY.pause_after(1))
-                    },
-                )
-                .await;
+            let succeeded = *self.fetches.next(|| fetch).await;
+
+            let next_fetch_in = if succeeded {
+                retries.reset();
+                interval
+            } else {
+                interval.min(retries.next_pause())
+            };
+            self.fetches.idle(REFRESH_PAUSE, next_fetch_in).await;
         }
     }
 
-    /// Replaces the keys. A valid set without usable keys withdraws the previous keys, but also counts as a failure,
+    /// Replaces the keys. A valid set without usable keys revokes the previous keys, but also counts as a failure,
     /// so that callers retry and the operator is told.
     fn install(&self, issuer: &str, keys: Vec<PublicKey>) -> anyhow::Result<()> {
         let keys: Vec<_> = keys.into_iter().map(Arc::new).collect();

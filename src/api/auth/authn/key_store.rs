@@ -1,10 +1,11 @@
 //! Checks built-in API keys against this node's copy of the metadata.
 //!
 //! # Contract
-//! The copy may lag. So a key is accepted only if a read barrier has confirmed the copy recently, which bounds how long
-//! a revoked key works on a partitioned or restarted node. An unknown key is denied only after a barrier that began
-//! later than the call. If the barrier fails, the result is `Unavailable`. Anonymous callers can ask for barriers, so
-//! barriers are paced and the number of waiting calls is limited.
+//! The copy may lag behind the meta group. A key is accepted only if a read barrier has confirmed the copy recently,
+//! which bounds how long a revoked key works on a partitioned or restarted node. An unknown key is denied only after a
+//! barrier that began later than the call. If the barrier fails, the result is `Unavailable`. Anyone can cause a
+//! barrier by sending an unknown key, so a background task runs the barriers with a pause between them, and the number
+//! of waiting calls is limited.
 //!
 //! The one exception is a call that allows a stale key: while barriers fail, the copy alone decides.
 
@@ -13,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bristlecone_base::single_flight::SingleFlight;
 use bristlecone_base::tls::format_time;
 use bristlecone_engine::metadata::api_keys::{KeyState, is_use_news};
 use bristlecone_engine::metadata::{Meta, MetaView};
@@ -26,9 +28,8 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 use super::api_key::{self, Digest};
-use super::invalid;
 use super::permissions::role_named;
-use super::rounds::Rounds;
+use super::{REFRESH_WAIT_MAX, invalid};
 use crate::auth::{AuthError, Claims};
 
 /// Minimum time between two barriers.
@@ -48,7 +49,8 @@ pub(super) struct KeyStore {
     confirmed: RwLock<Option<Instant>>,
     /// Whether the last barrier failed.
     is_cut_off: AtomicBool,
-    barriers: Rounds,
+    /// The result of each round is whether the read barrier succeeded.
+    barriers: SingleFlight<bool>,
     unknown_waiters: Semaphore,
     known_waiters: Semaphore,
     /// The ids of keys whose use is not recorded yet.
@@ -61,7 +63,7 @@ impl KeyStore {
             meta: OnceLock::new(),
             confirmed: RwLock::new(None),
             is_cut_off: AtomicBool::new(false),
-            barriers: Rounds::default(),
+            barriers: SingleFlight::default(),
             unknown_waiters: Semaphore::new(UNKNOWN_WAITERS_MAX),
             known_waiters: Semaphore::new(KNOWN_WAITERS_MAX),
             used: Mutex::default(),
@@ -74,8 +76,8 @@ impl KeyStore {
         async move {
             let confirm = async {
                 loop {
-                    self.barriers.run(self.confirm(&meta)).await;
-                    self.barriers.rest(BARRIER_PAUSE, BARRIER_INTERVAL).await;
+                    self.barriers.next(|| self.confirm(&meta)).await;
+                    self.barriers.idle(BARRIER_PAUSE, BARRIER_INTERVAL).await;
                 }
             };
             tokio::join!(biased; confirm, self.record_uses(&meta));
@@ -108,7 +110,11 @@ impl KeyStore {
             None if planted!(StaleKeyDenied) => return Err(unknown(id)),
             None => &self.unknown_waiters,
         };
-        if !self.barriers.wait(waiters, || false).await {
+        if !self
+            .barriers
+            .request_and_wait(waiters, REFRESH_WAIT_MAX, || false)
+            .await
+        {
             if allows_stale && let Some(claims) = look_up(&meta.view(), id, digest, now)? {
                 return Ok(claims);
             }

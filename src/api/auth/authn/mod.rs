@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! If a call has an `authorization` header, that header alone decides: a client certificate neither adds roles to a
-//! valid token nor makes up for an invalid one. Errors never quote a secret. Both files are reloaded when they change,
-//! and a failed reload keeps the last good state.
+//! valid token nor makes up for an invalid one. Errors never quote a secret. The files of `--auth-config` and
+//! `--admin-key-file` are reloaded when they change, and a failed reload keeps the last good state.
 
 mod admin_keys;
 pub mod api_key;
@@ -16,7 +16,6 @@ mod jwt;
 mod key_source;
 mod key_store;
 mod permissions;
-mod rounds;
 mod sso;
 mod token_cache;
 
@@ -44,6 +43,9 @@ use super::{AuthError, AuthOptions, ClaimMapper, Claims, Credentials};
 
 /// Longest text from an untrusted source that an error quotes.
 const QUOTE_CHARS_MAX: usize = 120;
+/// The longest that a call waits for signing keys or API keys to be refreshed. It is below the five seconds that SDKs
+/// allow for their first call.
+const REFRESH_WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// Maps the credentials that [`AuthOptions`] configures, and the cluster's API keys, to claims.
 #[derive(Debug)]

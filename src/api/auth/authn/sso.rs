@@ -1,8 +1,9 @@
 //! The console's OpenID Connect client: its settings, and its requests to the provider.
 //!
 //! # Contract
-//! The client only obtains a token, which is then verified like any other. Anonymous callers can cause its requests, so
-//! the discovery document is cached, even a failure to get it, and only a few codes are exchanged at a time.
+//! The client only obtains a token, which is then verified like any other. Anyone can make it send requests by starting
+//! a sign-in. To limit them, it caches the discovery document (or the failure to get it), and exchanges only a few
+//! authorization codes at a time.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -243,10 +244,13 @@ impl SsoClient {
         let request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
         let response = request.header(ACCEPT, "application/json").body(body).send().await?;
         let status = response.status();
-        // The parser's own message could quote a token.
-        let parsed = serde_json::from_slice(&read_body(response).await?)
-            .ok()
-            .filter(|_| !status.is_server_error());
+        let body = read_body(response).await?;
+        let parsed = if status.is_server_error() {
+            None
+        } else {
+            // The parser's error is dropped, because it could quote a token.
+            serde_json::from_slice(&body).ok()
+        };
         parsed.with_context(|| format!("{} returned {status} and no token", provider.token_endpoint))
     }
 
@@ -277,8 +281,8 @@ fn unreachable_provider() -> AuthError {
 }
 
 fn read_secret(path: &Path) -> anyhow::Result<String> {
-    let secret =
-        bristlecone_base::config::read_file(path).with_context(|| format!("client-secret-file {}", path.display()))?;
+    let secret = bristlecone_base::config_file::read_file(path)
+        .with_context(|| format!("client-secret-file {}", path.display()))?;
     ensure!(
         !secret.trim().is_empty(),
         "client-secret-file {} is empty",

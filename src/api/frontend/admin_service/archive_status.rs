@@ -46,7 +46,7 @@ pub(crate) async fn archive_status(admin: &Admin, request: ArchiveStatusRequest)
             }
         }
     }
-    // A shard splits before the map shows it, and from then on its backlog lacks the child's.
+    // A shard splits before the map shows it, and from then on its backlog no longer includes the child's.
     let children = cluster.shards.iter().filter_map(|shard| shard.current_split.as_ref());
     let groups = cluster
         .shards

@@ -1,9 +1,10 @@
 //! `ClusterStatus` returns this node's view of the cluster and the status of each member that responds.
 //!
 //! # Contract
-//! It needs no quorum, and waits at most a second for the members. Concurrent calls share a round of requests, so a
-//! call takes at most two rounds. An ordinary call gets reports that were requested after it arrived. Periodic calls,
-//! which ask for statistics or an overview, cause about one round per second, however many there are.
+//! It needs no quorum, and waits at most a second for the members. Concurrent calls share one round of requests to the
+//! members. A call waits for at most two rounds: the round in flight, and the next. An ordinary call gets reports that
+//! were requested after it arrived. Periodic calls, which ask for statistics or an overview, cause about one round per
+//! second, however many there are.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -136,7 +137,8 @@ async fn ask(
     };
     let mut reply = admin.control.ask_status(node_id, request, STATUS_TIMEOUT).await?;
     if let (Some(history), Some(samples)) = (history, reply.samples.take()) {
-        history.lock().add(node_id, samples);
+        let added = history.lock().add(node_id, samples);
+        added.map_err(|error| error.to_string())?;
     }
     Ok(reply)
 }

@@ -1,7 +1,8 @@
 //! The RPCs that change and show the concurrency limits of task queues, and the limits on running workflows.
 //!
 //! # Contract
-//! A change succeeds only after every shard has been fenced. No attempt starts under the previous limits after that.
+//! A change succeeds only after every shard has been fenced, which means that it has committed to use metadata that
+//! includes the change. No attempt starts under the previous limits after that.
 
 mod page;
 

@@ -1,6 +1,7 @@
 //! `ConfigureCluster` changes the replication factor and the placement settings. An empty change only reads them.
 
 use bristlecone_engine::metadata::placement::{self, Proposal};
+use bristlecone_proto::Required;
 use bristlecone_proto::admin::{ConfigureClusterRequest, ConfigureClusterResponse};
 use bristlecone_proto::node::{ConfigurePlacement, meta_call};
 use bristlecone_proto::record::Cluster;
@@ -34,10 +35,9 @@ async fn apply(admin: &Admin, change: ConfigurePlacement, deadline: Instant) -> 
     if let Some(factor) = change.replication_factor.filter(is_raised) {
         admin.check_space(Proposal::Factor(factor)).await?;
     }
-    Ok(admin
+    let reply = admin
         .meta
         .call(meta_call::Kind::ConfigurePlacement(change), deadline)
-        .await?
-        .cluster
-        .unwrap_or_default())
+        .await?;
+    Ok(reply.cluster.required("MetaReply.cluster")?)
 }

@@ -72,7 +72,7 @@ fn validate(request: &CreateApiKeyRequest) -> std::result::Result<(), String> {
     api_key::check_role(&request.role)?;
     if request.cluster_wide != request.namespaces.is_empty() || request.namespaces.len() > NAMESPACES_MAX {
         return Err(format!(
-            "a key is either for the whole cluster or for 1 to {NAMESPACES_MAX} namespaces"
+            "an API key must be either for the whole cluster or for 1 to {NAMESPACES_MAX} namespaces"
         ));
     }
     if request.role.eq_ignore_ascii_case("metrics") && !request.cluster_wide {

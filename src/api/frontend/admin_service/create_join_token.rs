@@ -22,7 +22,11 @@ pub(crate) async fn create_join_token(
     let ttl = i64::try_from(request.ttl_seconds)
         .ok()
         .filter(|ttl| (1..=TTL_DAYS_MAX * 86_400).contains(ttl));
-    let out_of_range = || reply::invalid_argument(format!("the lifetime must be from 1 second to {TTL_DAYS_MAX} days"));
+    let out_of_range = || {
+        reply::invalid_argument(format!(
+            "the join token's lifetime must be from 1 second to {TTL_DAYS_MAX} days"
+        ))
+    };
     let expires = unix_now() + ttl.ok_or_else(out_of_range)?;
     let ca_secret = admin
         .router

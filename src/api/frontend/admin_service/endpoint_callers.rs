@@ -22,7 +22,7 @@ pub(crate) async fn set_endpoint_callers(
 ) -> Result<SetEndpointCallersResponse> {
     if request.namespaces.len() > if request.any { 0 } else { NAMESPACES_MAX } {
         return Err(reply::invalid_argument(format!(
-            "allow either all namespaces, or at most {NAMESPACES_MAX}"
+            "allow either all namespaces, or at most {NAMESPACES_MAX} named namespaces, to call the endpoint"
         )));
     }
     admin.meta.catch_up().await?;
@@ -57,7 +57,7 @@ pub(crate) async fn list_endpoint_callers(admin: &Admin) -> Result<ListEndpointC
         let callers = view.endpoint_callers(&endpoint.id);
         let known = callers
             .iter()
-            .flat_map(|it| &it.namespace_ids)
+            .flat_map(|callers| &callers.namespace_ids)
             .filter_map(|id| view.namespace_by_id(id));
         let mut namespaces: Vec<String> = known.map(|namespace| namespace.record.name.clone()).collect();
         namespaces.sort();

@@ -1,5 +1,6 @@
-//! `ExportNamespace` prepares the namespace in Temporal and records the export. The job on the metadata leader does the
-//! rest. A repeated call changes the credentials, also for the forwarding after the export.
+//! `ExportNamespace` starts moving a namespace to Temporal: it prepares the namespace there, and records the export.
+//! The job on the metadata leader does the rest. A repeated call replaces the credentials for Temporal. That also works
+//! after the export has finished, when the credentials are used to forward calls.
 
 use bristlecone_migrate::export;
 use bristlecone_migrate::temporal::Client;
@@ -42,18 +43,21 @@ pub(crate) async fn export_namespace(
         .namespace(&name)
         .filter(|entry| !entry.is_deleted() && !entry.is_soft_deleted());
     let namespace = &entry.ok_or_else(|| reply::namespace_not_found(&name))?.record;
-    let is_same = |it: &&Migration| it.address() == endpoint.address && it.remote_namespace == remote_namespace;
+    let is_same = |migration: &&Migration| {
+        migration.address() == endpoint.address && migration.remote_namespace == remote_namespace
+    };
     let dialed = admin
         .migrations
         .dialer
         .dial(&endpoint)
         .map_err(|error| reply::invalid_argument(error.message()))?;
-    let remote_namespace_id = match namespace
-        .migration
-        .as_deref()
-        .filter(is_same)
-        .filter(|_| !request.dry_run)
-    {
+
+    let repeated = if request.dry_run {
+        None
+    } else {
+        namespace.migration.as_deref().filter(is_same)
+    };
+    let remote_namespace_id = match repeated {
         Some(done) if done.phase() == Phase::Exported => {
             // Calls are being forwarded, so credentials that do not work must not replace the old ones.
             export::check_access(Client::new(dialed, &remote_namespace)).await?;
@@ -67,7 +71,8 @@ pub(crate) async fn export_namespace(
             {
                 let other = &other.record.name;
                 return Err(reply::failed_precondition(format!(
-                    "namespace {other} is being exported; wait, or abort"
+                    "namespace {other} is being exported, and only one export can run at a time; wait for it to \
+                     finish, or abort it"
                 )));
             }
             if namespace.migration_phase().is_held() {

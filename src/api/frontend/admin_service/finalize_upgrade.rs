@@ -1,8 +1,8 @@
 //! `FinalizeUpgrade` raises the cluster's feature level, after which no member can be rolled back.
 //!
 //! # Contract
-//! It asks the members for their levels, locks their data directories, and then commits the level
-//! (`metadata::feature_level`).
+//! It asks the members for their levels, locks their data directories against older versions, and then commits the
+//! level (`metadata::feature_level`).
 //!
 //! | failure during | state | recovery |
 //! | --- | --- | --- |
@@ -10,8 +10,9 @@
 //! | the locking | the old level, and some members can no longer be rolled back | finalize again |
 //! | the commit | either level, and no member can be rolled back | finalize again |
 
+use bristlecone_engine::routing::errors::{peer_failure, unavailable};
 use bristlecone_proto::admin::{FinalizeUpgradeResponse, MemberLevels, UpgradeStatusResponse};
-use bristlecone_proto::node::{RaiseFeatureLevel, meta_call};
+use bristlecone_proto::node::{RaiseFeatureLevel, meta_call, request, response};
 use bristlecone_proto::reply;
 use bristlecone_runtime::planted;
 use futures::future::try_join_all;
@@ -51,7 +52,7 @@ pub(crate) async fn finalize_upgrade(admin: &Admin, deadline: Instant) -> Result
 /// Locks a member's data directory to `level`, and returns the member's id.
 async fn lock(admin: &Admin, member: &MemberLevels, level: u32, deadline: Instant) -> Result<u64> {
     let MemberLevels { node_id, name, .. } = member;
-    match admin.control.lock_feature_level(*node_id, level, deadline).await {
+    match request_lock(admin, *node_id, level, deadline).await {
         Err(rejection) if !planted!(AbsentMemberTrusted) => {
             let message = format!(
                 "node {node_id} ({name}) did not confirm feature level {level}: {}. Other members may already refuse a \
@@ -61,5 +62,26 @@ async fn lock(admin: &Admin, member: &MemberLevels, level: u32, deadline: Instan
             Err(reply::plain(rejection.code, message))
         }
         Ok(()) | Err(_) => Ok(*node_id),
+    }
+}
+
+/// Locks the data directory of any member to a feature level. This is idempotent and cannot be undone.
+///
+/// # Errors
+/// An error of `LocalLevels::lock` on the member, or a transport failure.
+async fn request_lock(admin: &Admin, node_id: u64, level: u32, deadline: Instant) -> Result<()> {
+    if node_id == admin.control.node().node_id {
+        return admin.control.node().levels.lock(level).await;
+    }
+    match admin
+        .router
+        .peers()
+        .ask(node_id, request::Kind::LockFeatureLevel(level), deadline)
+        .await
+    {
+        Ok(Some(response::Kind::Done(_))) => Ok(()),
+        Ok(Some(response::Kind::Failed(rejection))) => Err(rejection),
+        Ok(_) => Err(unavailable("it sent an unexpected response")),
+        Err(error) => Err(peer_failure(&error)),
     }
 }

@@ -1,5 +1,6 @@
 //! `HoldCluster` stops a running cluster's workflows until `ResumeCluster`.
 
+use bristlecone_proto::Required;
 use bristlecone_proto::admin::{HoldClusterRequest, HoldClusterResponse};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Hold;
@@ -23,7 +24,7 @@ pub(crate) async fn hold_cluster(
         .call(meta_call::Kind::Hold(wanted), deadline)
         .await?
         .cluster
-        .unwrap_or_default();
+        .required("MetaReply.cluster")?;
     if !planted!(HoldNotFenced) {
         // The fence belongs to no namespace, so it waits behind no namespace's requests.
         admin
@@ -32,7 +33,8 @@ pub(crate) async fn hold_cluster(
             .await
             .map_err(|mut rejection| {
                 rejection.message = format!(
-                    "the cluster is held only in part; repeat the command: {}",
+                    "the cluster is held only in part, because some shards have not confirmed the hold; repeat the \
+                     command. Cause: {}",
                     rejection.message
                 );
                 rejection

@@ -44,7 +44,7 @@ pub(crate) async fn leave_node(
             }
         }
         admin.check_space(Proposal::Without(node_id)).await?;
-        // The metadata leader checks again, because several nodes may be asked to leave at once.
+        // The metadata leader checks again, because several nodes may be asked to leave at the same time.
         let change = SetMemberState {
             node_id,
             state: State::Leaving.into(),
@@ -59,7 +59,7 @@ pub(crate) async fn leave_node(
     loop {
         if is_staying(admin, node_id) && admin.meta.catch_up().await.is_ok() && is_staying(admin, node_id) {
             return Err(reply::failed_precondition(format!(
-                "the leave of node {node_id} was cancelled"
+                "node {node_id} is no longer leaving the cluster: the request to leave was cancelled"
             )));
         }
         let mut left = replicas_on(admin, node_id).await;

@@ -1,4 +1,5 @@
-//! `ListJoinTokens` lists the initial tokens that members accept, and the expiring tokens in the metadata.
+//! `ListJoinTokens` lists the tokens with which a new node can join: the initial tokens that members were started with,
+//! and the expiring tokens that `CreateJoinToken` has stored in the metadata.
 
 use std::collections::BTreeMap;
 

@@ -29,7 +29,7 @@ pub(crate) async fn list_task_queues(
     } = request;
     if name_prefix.len().max(next_page_token.len()) > SELECTION_BYTES_MAX {
         return Err(reply::invalid_argument(format!(
-            "the prefix or the token exceeds {SELECTION_BYTES_MAX} bytes"
+            "the name prefix or the page token exceeds {SELECTION_BYTES_MAX} bytes"
         )));
     }
     let namespace_id = frontend.namespace(&namespace)?.record.id.clone();
@@ -37,7 +37,7 @@ pub(crate) async fn list_task_queues(
     let is_first = next_page_token.is_empty();
     let next = QueueSelection::decode(next_page_token)
         .ok()
-        .filter(|it| is_first || it.namespace_id == namespace_id);
+        .filter(|selection| is_first || selection.namespace_id == namespace_id);
     let limit = if page_size == 0 {
         PAGE_SIZE_DEFAULT
     } else {

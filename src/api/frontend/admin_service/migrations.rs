@@ -32,10 +32,11 @@ pub(crate) async fn start_migration(
 pub(crate) async fn list_migrations(admin: &Admin, request: ListMigrationsRequest) -> Result<ListMigrationsResponse> {
     admin.await_first_metadata().await?;
     let view = admin.meta.view();
-    let is_wanted = |it: &&record::Namespace| request.namespace.is_empty() || it.name == request.namespace;
+    let is_wanted =
+        |namespace: &&record::Namespace| request.namespace.is_empty() || namespace.name == request.namespace;
     let namespaces = view.namespaces().map(|entry| &entry.record).filter(is_wanted);
     let migrations = namespaces
-        .filter(|it| it.migration.is_some() && it.deleted.is_none())
+        .filter(|namespace| namespace.migration.is_some() && namespace.deleted.is_none())
         .map(status)
         .collect();
     Ok(ListMigrationsResponse { migrations })

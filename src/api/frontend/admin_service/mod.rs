@@ -67,7 +67,9 @@ use bristlecone_engine::metadata::placement::{self, Proposal};
 use bristlecone_engine::metadata::{META_GROUP, Meta};
 use bristlecone_engine::routing::{NamespaceData, Router, TaskDispatcher, VisibilityClient};
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::node::{PeerCredentialsChange, SetMemberState, StopPhase, meta_call, peer_credentials_change};
+use bristlecone_proto::node::{
+    Done, PeerCredentialsChange, SetMemberState, StopPhase, meta_call, peer_credentials_change, request,
+};
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::reply;
 use bristlecone_runtime::Clock;
@@ -310,7 +312,9 @@ impl Admin {
             self.control.retire_local(StopPhase::Closing).await;
             sleep(SELF_REMOVAL_GRACE).await;
         } else {
-            self.control.retire_peer(node_id, deadline).await;
+            // The node responds once it has drained. Ignore errors, because it may exit before it sends the response.
+            let retire = request::Kind::Retire(Done {});
+            drop(self.router.peers().ask(node_id, retire, deadline).await);
         }
     }
 

@@ -1,4 +1,4 @@
-//! `PlanRebalance` is the dry run of automatic placement. Like a status, it needs no quorum.
+//! `PlanRebalance` is the dry run of automatic placement. Like `ClusterStatus`, it needs no quorum.
 
 use bristlecone_engine::metadata::placement;
 use bristlecone_proto::admin::PlanRebalanceResponse;

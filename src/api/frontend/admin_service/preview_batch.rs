@@ -1,8 +1,9 @@
 //! `PreviewBatch` finds the executions that a batch job would act on, and returns a plan that binds the job to them.
 //!
 //! # Contract
-//! The preview uses the filter and the scan of a job. If the scan ends within the limits of a plan, the plan lists the
-//! runs, or has their fingerprints. Otherwise it holds only their number and the latest start time.
+//! The preview finds runs with the same filter and scan that a job uses. If there are few enough, the plan identifies
+//! each run, by its ids or by a short hash of them (see `batch/plan.rs`). Otherwise it holds only their number and the
+//! latest start time.
 
 use bristlecone_base::memory;
 use bristlecone_proto::admin::{BatchPlan, PreviewBatchRequest, PreviewBatchResponse};

@@ -1,4 +1,5 @@
-//! Checks that every group keeps a quorum without a node, before that node is permanently removed.
+//! Checks that every group keeps a quorum without a node, before that node is permanently removed by `RemoveNode` or
+//! `LeaveNode`.
 //!
 //! # Contract
 //! A removed node never comes back, so a group that needs it for a quorum is lost even if all disks are intact. Only
@@ -37,6 +38,7 @@ impl ReplicaReports {
             .statuses_of(view.present_nodes().collect(), REPORT_TIMEOUT)
             .await
             .by_node;
+
         let nodes = replies.values().filter_map(|status| status.node.clone()).collect();
         let reports = replies
             .into_iter()
@@ -65,7 +67,7 @@ impl ReplicaReports {
         self.nodes.iter().find(|status| status.node_id == node)
     }
 
-    /// Returns for how long no responding node has heard from `node`.
+    /// Returns the time since any responding node last heard from `node`.
     pub(super) fn silence(&self, node: u64) -> Duration {
         bristlecone_diagnostics::cluster_status::silence(self.nodes.iter(), node)
     }
@@ -77,7 +79,8 @@ impl ReplicaReports {
 
     /// Returns the ids of the groups that would have no quorum of responding voters without `node`.
     pub(super) fn groups_needing(&self, node: u64) -> Vec<u64> {
-        // The child of a split exists before the map has it. Until a node opens it, its voters are the parent's.
+        // The child of a split exists before the shard map lists it, so also check the groups that nodes report. A
+        // child that no node has opened yet has the same voters as its parent.
         let reported = self
             .reports
             .values()
@@ -87,6 +90,7 @@ impl ReplicaReports {
             .map(|status| status.group_id)
             .chain(self.placements.keys().copied())
             .collect();
+
         let placement = |group: u64| self.placements.get(&group).map(Vec::as_slice).unwrap_or_default();
         groups
             .into_iter()
@@ -102,6 +106,7 @@ impl ReplicaReports {
                 .map(|status| (*reporter, status))
         });
         let replicas: BTreeMap<u64, &GroupStatus> = reported.collect();
+
         let leaders = replicas.iter().filter(|(reporter, status)| status.leader == **reporter);
         let leader = leaders.map(|(_, status)| *status).max_by_key(|status| status.term);
         if leader.is_none() && replicas.values().all(|status| status.voters.is_empty()) {

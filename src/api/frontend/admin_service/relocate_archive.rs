@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! The old URI is never contacted. Namespaces change one at a time, and a repeated call changes those that remain.
-//! A run that the new URI lacks is uploaded when its retention ends.
+//! A run that is still in the cluster, but missing from the new location, is uploaded there when its retention ends.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub(crate) async fn relocate_archive(
     let to = parse(&request.to_uri)?;
     if from != to && (to.is_within(&from) || from.is_within(&to)) {
         return Err(reply::invalid_argument(
-            "one URI is inside the other, so a retry could relocate a namespace twice",
+            "cannot relocate the archive: one URI is inside the other, so a retry could relocate a namespace twice",
         ));
     }
     admin.meta.catch_up().await?;

@@ -5,6 +5,7 @@ use bristlecone_engine::metadata::placement::Proposal;
 use bristlecone_engine::metadata::{META_GROUP, group_name};
 use bristlecone_proto::admin::{RemoveNodeRequest, RemoveNodeResponse};
 use bristlecone_proto::reply;
+use bristlecone_runtime::planted;
 use tokio::time::Instant;
 
 use super::quorum::ReplicaReports;
@@ -54,10 +55,12 @@ async fn remove(
     let replicas = ReplicaReports::collect(admin).await;
     if grounds != Grounds::Forced && replicas.responds(node_id) {
         return Err(reply::failed_precondition(format!(
-            "node {node_id} is still running: use `cluster leave`, or --force to stop it without moving its replicas"
+            "node {node_id} is still running: use `cluster leave`, which moves its replicas first, or pass --force \
+             to remove it without moving its replicas"
         )));
     }
     let needing = replicas.groups_needing(node_id);
+    let accept_data_loss = accept_data_loss || planted!(RemovalBreaksShardQuorum);
     // Losing the meta group loses the whole cluster, so `accept_data_loss` does not apply to it.
     if needing.contains(&META_GROUP) || !(needing.is_empty() || accept_data_loss) {
         return Err(reply::failed_precondition(rejection(node_id, &needing, &replicas)));
@@ -84,8 +87,8 @@ pub(super) fn check_silence(node_id: u64, replicas: &ReplicaReports) -> Result<(
         return Ok(());
     }
     Err(reply::failed_precondition(format!(
-        "node {node_id} is known to be silent for only {silence} s, and may come back. A removal is permanent, and \
-         makes its data unusable. Start the node, wait until it has been silent for {needed} s, or pass --force if \
+        "node {node_id} has been silent for only {silence} s, and may come back. A removal is permanent, and makes \
+         the node's data unusable. Start the node, wait until it has been silent for {needed} s, or pass --force if \
          its disk is lost"
     )))
 }
@@ -104,8 +107,8 @@ fn rejection(node_id: u64, needing: &[u64], replicas: &ReplicaReports) -> String
         "Start the nodes that are down. If they are permanently lost, see docs/operate/disaster-recovery.md"
     } else {
         "Start the nodes that are down. If they are permanently lost, `cluster remove --accept-data-loss` abandons \
-         these shards, and `cluster recover` saves what the other nodes have of them \
-         (see docs/operate/disaster-recovery.md)"
+         these shards, and `cluster recover` rebuilds them from the data that remains on the other nodes (see \
+         docs/operate/disaster-recovery.md)"
     };
     format!(
         "removing node {node_id} would leave {groups} without a quorum (other nodes that respond: {others:?}). {advice}"

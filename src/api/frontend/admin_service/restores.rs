@@ -85,7 +85,8 @@ pub(crate) async fn recreate_namespace(
     if let Some(change) = request.change {
         if !is_held {
             return Err(reply::failed_precondition(
-                "the settings of a namespace that is in use are never replaced",
+                "cannot restore the namespace's settings: the settings of a namespace that is in use are never \
+                 replaced",
             ));
         }
         admin
@@ -184,7 +185,8 @@ fn check_destination(admin: &Admin, entity: &EntityId) -> Result<()> {
     }
     if entry.record.id != entity.namespace_id {
         return Err(reply::failed_precondition(format!(
-            "namespace {name} has another id than when the restore began"
+            "namespace {name} now has another id, so it was replaced after the restore began; start the restore \
+             again"
         )));
     }
     require_accepts_restores(&entry.record)

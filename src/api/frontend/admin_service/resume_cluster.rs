@@ -1,5 +1,8 @@
-//! `ResumeCluster` ends a hold, unless another cluster may be running the same workflows, or retention would delete
-//! runs that the operator may not expect. A restored cluster then continues the backup schedule of its source.
+//! `ResumeCluster` ends a hold, the state in which a restored or paused cluster runs no workflows.
+//!
+//! The call fails if another cluster may be running the same workflows, or if retention would delete runs that the
+//! operator may not expect to lose. After it resumes, a restored cluster continues the backup schedule of its *source*,
+//! the cluster whose backup it was restored from.
 
 mod expired;
 mod read_only;
@@ -8,10 +11,11 @@ mod takeover;
 use std::time::Duration;
 
 use bristlecone_backup::agent::{Lineage, Purpose};
-use bristlecone_backup::{CLOCK_DIFFERENCE_MAX, Error, PointRef, PointSelector, Repository, format_time};
-use bristlecone_engine::metadata::backup;
+use bristlecone_backup::{Error, PointRef, PointSelector, Repository, format_time, point_time_max};
 use bristlecone_engine::metadata::hold::HoldKind;
+use bristlecone_engine::metadata::{MetaView, backup};
 use bristlecone_migrate::job;
+use bristlecone_proto::Required;
 use bristlecone_proto::admin::{ResumeClusterRequest, ResumeClusterResponse};
 use bristlecone_proto::backup::{SetSchedule, change};
 use bristlecone_proto::node::{Done, meta_call};
@@ -51,6 +55,7 @@ pub(crate) async fn resume_cluster(
             "--allow-outbound is only for a cluster that was restored with --clone",
         ));
     }
+
     let checks_source = view.hold() == Some(HoldKind::Restored) && !request.force;
     let needs_lineage = checks_source || view.replaced_by().is_some() || !request.take_over.is_empty();
     let lineage = if needs_lineage {
@@ -61,19 +66,10 @@ pub(crate) async fn resume_cluster(
     let intent = takeover::intent(&view, &request, &lineage)?;
     notes.extend(lineage.warnings());
     notes.extend(expired::check(admin, &view, &request, deadline).await?);
-    match (view.hold().filter(|_| !request.force), &view.cluster.restore) {
-        (Some(HoldKind::ReadOnly), _) => {
-            return Err(reply::failed_precondition(
-                "the cluster was held read-only for a move, so another cluster may have taken over its workflows. If \
-                 none has been resumed, pass --force",
-            ));
-        }
-        (Some(HoldKind::Restored), Some(restore)) if !restore.is_clone => {
-            takeover::refuse_rivals(&view, &lineage, "")?;
-            notes.extend(check_source(admin, restore, &lineage).await?);
-        }
-        (Some(HoldKind::Restored | HoldKind::Operator | HoldKind::Replaced) | None, _) => {}
+    if !request.force {
+        notes.extend(check_safe_to_resume(admin, &view, &lineage).await?);
     }
+
     let is_takeover_recorded = Resume {
         admin,
         view: &view,
@@ -93,8 +89,11 @@ pub(crate) async fn resume_cluster(
         notes.extend(read_only::announce_end(admin, &view, deadline).await?);
         admin.meta.call(meta_call::Kind::Resume(Done {}), deadline).await?;
     }
+
     for entry in view.moving_namespaces().filter(|entry| !entry.is_deleted()) {
-        if let Some(migration) = entry.record.migration.as_deref().filter(|it| it.phase().is_suspended()) {
+        if let Some(migration) = entry.record.migration.as_deref()
+            && migration.phase().is_suspended()
+        {
             notes.push(format!(
                 "namespace {} stays held. {}",
                 entry.record.name,
@@ -102,6 +101,7 @@ pub(crate) async fn resume_cluster(
             ));
         }
     }
+
     let mut backup_destination = String::new();
     if let Some(inherited) = admin.meta.view().backup.inherited.clone() {
         match continue_backups(admin, inherited, deadline).await {
@@ -113,6 +113,7 @@ pub(crate) async fn resume_cluster(
             )),
         }
     }
+
     admin.meta.catch_up().await?;
     let restore = admin.meta.view().cluster.restore.clone();
     Ok(ResumeClusterResponse {
@@ -124,9 +125,24 @@ pub(crate) async fn resume_cluster(
     })
 }
 
+/// Fails if another cluster may be running the same workflows. Returns a warning if that could not be checked.
+async fn check_safe_to_resume(admin: &Admin, view: &MetaView, lineage: &Lineage) -> Result<Option<String>> {
+    match (view.hold(), &view.cluster.restore) {
+        (Some(HoldKind::ReadOnly), _) => Err(reply::failed_precondition(
+            "cannot resume: the cluster was held read-only for a move, so another cluster may have taken over its \
+             workflows. If no other cluster has been resumed, pass --force",
+        )),
+        (Some(HoldKind::Restored), Some(restore)) if !restore.is_clone => {
+            takeover::refuse_rivals(view, lineage, "")?;
+            check_source(admin, restore, lineage).await
+        }
+        (Some(HoldKind::Restored | HoldKind::Operator | HoldKind::Replaced) | None, _) => Ok(None),
+    }
+}
+
 /// Sets the source's schedule if the new members can use its destination, and returns that URI.
 async fn continue_backups(admin: &Admin, inherited: SetSchedule, deadline: Instant) -> Result<String> {
-    let source = inherited.target.unwrap_or_default();
+    let source = inherited.target.required("SetSchedule.target")?;
     let limit = deadline.min(Instant::now() + DESTINATION_TIMEOUT);
     let (target, _) = admin
         .backup
@@ -170,14 +186,16 @@ async fn check_source(admin: &Admin, restore: &Restore, lineage: &Lineage) -> Re
     match next_point(admin, restore).await {
         Ok(None) => Ok(None),
         Ok(Some(point)) if restore.read_only_since.is_some() => Err(reply::failed_precondition(format!(
-            "cluster {source} was resumed after point {}, from which this one was created, and stored another at {}. \
-             Start over from that one. To lose the writes between them, stop that cluster and pass --force",
+            "cluster {source} was resumed after point {}, from which this cluster was created, and stored a newer \
+             restore point at {}. Create this cluster again from the newer point. To lose the writes between the two \
+             points instead, stop cluster {source} and pass --force",
             restore.point_id,
             format_time(point.time)
         ))),
         Ok(Some(point)) => Err(reply::failed_precondition(format!(
-            "cluster {source}, from which this one was restored, is still running: it stored a restore point at {}. \
-             Both would run the same workflows. Stop it for good and repeat the command, or pass --force",
+            "cluster {source}, from which this cluster was restored, is still running: it stored a restore point at \
+             {}. Both clusters would run the same workflows. Stop cluster {source} permanently and repeat the \
+             command, or pass --force",
             format_time(point.time)
         ))),
         Err(error) => Ok(Some(format!(
@@ -221,6 +239,6 @@ async fn next_point(admin: &Admin, restore: &Restore) -> anyhow::Result<Option<P
 
 async fn newest_point(admin: &Admin, repository: &Repository) -> std::result::Result<PointRef, Error> {
     // A point that a wrong clock has dated in the future must not hide new ones.
-    let present = admin.backup.context().clock.wall().saturating_add(CLOCK_DIFFERENCE_MAX);
+    let present = point_time_max(admin.backup.context().clock.wall());
     repository.find_point(&PointSelector::Time(present)).await
 }

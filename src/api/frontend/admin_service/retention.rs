@@ -1,4 +1,5 @@
-//! `PreviewRetention` shows what a shorter retention would delete, and `ConfirmRetention` ends its grace period.
+//! `PreviewRetention` shows what a shorter retention would delete, and `ConfirmRetention` ends the grace period that
+//! delays those deletions after the retention is shortened.
 //!
 //! # Contract
 //! The change itself is an `UpdateNamespace` between the two calls. A client that stops halfway therefore leaves the

@@ -87,14 +87,15 @@ async fn replace(
     let continues = before.target.as_ref().filter(is_left).is_none() && request.continuous;
     if is_switching && !continues && !request.force {
         return Err(reply::failed_precondition(
-            "the cluster is held read-only, so a standby would take the last point for one with every write, even \
-             after the hold has ended. End the hold first, or pass --force",
+            "the cluster is held read-only, and without further backups a standby would assume that the last restore \
+             point contains every write, even after the hold has ended. End the hold first, or pass --force",
         ));
     }
     notes.extend(before.target.as_ref().filter(is_left).map(|Target { uri, .. }| {
         format!(
-            "{uri} gets no more points, but a takeover record there still stops this cluster. Before you give up that \
-             store, pass its URI to `bristlecone backup schedule --forget`"
+            "{uri} gets no more restore points, but this cluster still watches it, and stops if another cluster \
+             writes a takeover record there. Before you retire that store, pass its URI to `bristlecone backup \
+             schedule --forget`"
         )
     }));
     notes.extend(dropped_target_warning(
@@ -121,7 +122,8 @@ async fn forget(admin: &Admin, mut request: ScheduleBackupRequest) -> Result<cha
         .all(|former| former.uri != uri)
     {
         return Err(reply::failed_precondition(
-            "that is not a former destination; `bristlecone backup schedule` lists them",
+            "the URI in --forget is not a former destination of backups; `bristlecone backup schedule` lists the \
+             former destinations",
         ));
     }
     Ok(change::Kind::ForgetTarget(uri))
@@ -130,7 +132,7 @@ async fn forget(admin: &Admin, mut request: ScheduleBackupRequest) -> Result<cha
 /// Rejects a schedule that has a `loss` of restore points, or that ends continuous backup.
 fn refuse_losses(admin: &Admin, schedule: Schedule, loss: Option<&str>) -> Result<()> {
     let ends_continuous = is_continuous(&admin.meta.view().backup) && !schedule.continuous;
-    let end = ends_continuous.then_some("end continuous backup, because it lacks --continuous");
+    let end = ends_continuous.then_some("end continuous backup, because --continuous is missing");
     let losses: Vec<_> = end.into_iter().chain(loss).collect();
     if losses.is_empty() {
         return Ok(());
@@ -142,7 +144,7 @@ fn refuse_losses(admin: &Admin, schedule: Schedule, loss: Option<&str>) -> Resul
     )))
 }
 
-/// Describes the restore points that a new or shorter retention deletes at once. If there are none, it reports a
+/// Describes the restore points that a new or shorter retention deletes immediately. If there are none, it reports a
 /// retention that is cut by more than half, which may be a wrong unit.
 async fn loss_of_points(admin: &Admin, target: &Target, schedule: Schedule) -> Result<Option<String>> {
     let view = admin.meta.view();
@@ -152,7 +154,11 @@ async fn loss_of_points(admin: &Admin, target: &Target, schedule: Schedule) -> R
         .target
         .as_ref()
         .is_some_and(|current| current.uri == target.uri);
-    let former = view.backup.schedule.filter(|_| is_current).and_then(keep_of);
+    let former = if is_current {
+        view.backup.schedule.and_then(keep_of)
+    } else {
+        None
+    };
     let Some(keep) = keep_of(schedule).filter(|keep| former.is_none_or(|former| *keep < former)) else {
         return Ok(None);
     };

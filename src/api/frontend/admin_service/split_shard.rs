@@ -1,8 +1,9 @@
-//! `SplitShard` records the intent to split a shard in the middle, and waits until the map has both halves.
+//! `SplitShard` records the intent to split a shard in the middle, and waits until the shard map has both halves.
 
 use std::time::Duration;
 
 use bristlecone_engine::metadata::MetaView;
+use bristlecone_engine::metadata::placement::BASE_IDLE_MAX;
 use bristlecone_proto::admin::{SplitShardRequest, SplitShardResponse};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::Shard;
@@ -29,7 +30,7 @@ pub(crate) async fn split_shard(
             "shard {group_id} is only at generation {latest}"
         )));
     }
-    // Unlike `Admin::retry`, this uses the whole deadline, and reports at once that the shard has lost its quorum.
+    // Unlike `Admin::retry`, this uses the whole deadline, and reports immediately that the shard has lost its quorum.
     let mut retries = RETRY.with_time_limit(Duration::MAX).begin().until(deadline);
     loop {
         let shard = current()?;
@@ -37,7 +38,7 @@ pub(crate) async fn split_shard(
             break;
         }
         admin.meta.lost_quorums().check(group_id)?;
-        admin.control.check_splittable(group_id, STATUS_TIMEOUT).await?;
+        check_splittable(admin, group_id, STATUS_TIMEOUT).await?;
         match admin
             .meta
             .call(meta_call::Kind::BeginSplit(Shard::clone(&shard)), deadline)
@@ -73,4 +74,39 @@ fn halves(view: &MetaView, group_id: u64) -> SplitShardResponse {
         child: child.map(|shard| Shard::clone(shard)),
         parent,
     }
+}
+
+/// Checks what the metadata cannot know about a shard that is to be split. Members have `time` to respond.
+///
+/// # Errors
+/// `FAILED_PRECONDITION` if its replicas are in dispute or short of disk space, the server skips time, or a part
+/// of a full backup that is making progress would have to be stored again.
+async fn check_splittable(admin: &Admin, group_id: u64, time: Duration) -> Result<()> {
+    let refuse = |reason| {
+        Err(reply::failed_precondition(format!(
+            "shard {group_id} cannot be split: {reason}"
+        )))
+    };
+    if admin
+        .router
+        .local_shards()
+        .get(group_id)
+        .is_some_and(|shard| shard.skips_time())
+    {
+        return refuse("a server that can skip time has only one shard");
+    }
+    if admin.router.meta().unfinished_base_rows() > 0 && admin.control.base_idle_for() < BASE_IDLE_MAX {
+        return refuse(
+            "a full backup is being stored; retry when `bristlecone backup status` shows that it has ended, or \
+             when it has made no progress for 5 minutes",
+        );
+    }
+    let reports = admin.control.reports(time).await;
+    if reports.lacks_room_to_split(group_id) {
+        return refuse("the disks of too many of its replicas are nearly full");
+    }
+    if reports.is_disputed(group_id) {
+        return refuse("its replicas differ, and no majority agrees; see `bristlecone cluster health`");
+    }
+    Ok(())
 }

@@ -1,5 +1,6 @@
-//! `StandbyStatus` and `PromoteStandby` on a member describe the outcome of a promotion, so that it can be repeated.
-//! `crate::grpc::unjoined` serves them on a standby.
+//! Handles `StandbyStatus` and `PromoteStandby` on a node that is already a member of a cluster. Both describe the
+//! promotion that created the cluster, so that `standby promote` can safely be repeated. While a node is still a
+//! standby, `crate::grpc::unjoined` serves these calls.
 
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_engine::metadata::hold::HoldKind;
@@ -33,11 +34,12 @@ pub(crate) async fn promote_standby(admin: &Admin, request: PromoteStandbyReques
         (view.is_clone() && !request.is_clone, "was already promoted as a clone"),
         (
             !view.is_clone() && request.is_clone,
-            "was already promoted, and is no clone",
+            "was already promoted, and is not a clone",
         ),
         (
             request.is_switchover && !is_lossless,
-            "was already promoted, at a point that may lack writes",
+            "was already promoted, from a restore point that may be missing writes, so a switchover is no longer \
+             possible",
         ),
     ];
     if let Some((_, conflict)) = conflicts.into_iter().find(|(applies, _)| *applies) {
@@ -57,7 +59,8 @@ pub fn promoted_cluster(view: &MetaView) -> Result<PromotedCluster> {
     let cluster_id = view.cluster.cluster_id.clone();
     let restore = view.cluster.restore.clone();
     if restore.is_none() || view.hold() >= Some(HoldKind::ReadOnly) {
-        let reason = format!("the node at this address is no standby, but a member of cluster {cluster_id}");
+        let reason =
+            format!("the node at this address is not a standby, but a member of cluster {cluster_id}; check --address");
         return Err(reply::failed_precondition(reason));
     }
     let replicas_min = view

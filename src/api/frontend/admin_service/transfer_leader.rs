@@ -2,8 +2,9 @@
 //! preferred leader.
 
 use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_engine::routing::errors::{peer_failure, unavailable};
 use bristlecone_proto::admin::{TransferLeaderRequest, TransferLeaderResponse};
-use bristlecone_proto::node::meta_call;
+use bristlecone_proto::node::{ShardControl, StatusRequest, meta_call, request, response, shard_control};
 use bristlecone_proto::record::Shard;
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::reply;
@@ -34,7 +35,7 @@ pub(crate) async fn transfer_leader(
         }
         if shard.current_move.is_some_and(|current| current.source == node_id) {
             return Err(reply::failed_precondition(format!(
-                "group {group_id} is moving away from node {node_id}"
+                "group {group_id} is moving away from node {node_id}, so that node cannot become its leader"
             )));
         }
         // Record the new preferred leader. Otherwise the reconciler would move leadership back to the previous one.
@@ -46,6 +47,51 @@ pub(crate) async fn transfer_leader(
             admin.meta.call(meta_call::Kind::PutShard(preferred), deadline).await?;
         }
     }
-    admin.control.transfer_leader(group_id, node_id, deadline).await?;
+    request_transfer(admin, group_id, node_id, deadline).await?;
     Ok(TransferLeaderResponse {})
+}
+
+/// Transfers the leadership of a group to its replica on node `to`, whichever node leads it now.
+///
+/// # Errors
+/// `UNAVAILABLE` if the leader is unknown or unreachable, or an error of
+/// `ClusterControl::transfer_local_leader` on the leader.
+async fn request_transfer(admin: &Admin, group_id: u64, to: u64, deadline: Instant) -> Result<()> {
+    admin.router.metadata().lost_quorums().check(group_id)?;
+    // Ask the target, because this node may have no replica.
+    let time = deadline.saturating_duration_since(Instant::now());
+    let report = admin.control.ask_status(to, StatusRequest::default(), time).await;
+    let report = report.map_err(|reason| unavailable(&format!("node {to} does not respond: {reason}")))?;
+    if report.node.as_ref().is_some_and(|node| node.disk_hung_ms > 0) {
+        return Err(reply::failed_precondition(format!(
+            "the disk of node {to} hangs, so it cannot lead"
+        )));
+    }
+
+    let replica = report.groups.iter().find(|replica| replica.group_id == group_id);
+    let leader = replica.map(|replica| replica.leader).filter(|leader| *leader != 0);
+    let Some(leader) = leader else {
+        return Err(unavailable(&format!("group {group_id} has no leader; retry")));
+    };
+    if leader == admin.control.node().node_id {
+        return admin.control.transfer_local_leader(group_id, to).await;
+    }
+
+    let control = ShardControl {
+        group_id,
+        kind: Some(shard_control::Kind::TransferTo(to)),
+    };
+    match admin
+        .router
+        .peers()
+        .ask(leader, request::Kind::ShardControl(control), deadline)
+        .await
+    {
+        Ok(Some(response::Kind::Done(_))) => Ok(()),
+        Ok(Some(response::Kind::Failed(rejection))) => Err(rejection),
+        Ok(_) => Err(unavailable(&format!(
+            "node {leader} did not confirm the transfer of group {group_id}; retry"
+        ))),
+        Err(error) => Err(peer_failure(&error)),
+    }
 }

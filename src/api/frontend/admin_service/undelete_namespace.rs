@@ -1,5 +1,6 @@
 //! `UndeleteNamespace` restores a soft-deleted namespace, or a deleted one whose deletion delay has not expired.
 
+use bristlecone_proto::Required;
 use bristlecone_proto::admin::{UndeleteNamespaceRequest, UndeleteNamespaceResponse};
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::reply;
@@ -46,6 +47,6 @@ pub(crate) async fn undelete_namespace(
         .call(meta_call::Kind::UndeleteNamespace(id), deadline)
         .await?;
     Ok(UndeleteNamespaceResponse {
-        namespace: response.namespace.unwrap_or_default().name,
+        namespace: response.namespace.required("MetaReply.namespace")?.name,
     })
 }

@@ -25,8 +25,14 @@ pub(crate) async fn upgrade_status(admin: &Admin) -> Result<UpgradeStatusRespons
         .iter()
         .map(|member| member.feature_level_max)
         .fold(feature_level, u32::max);
-    let pending = members.iter().filter(|_| target_level > feature_level);
-    let blockers = pending.filter_map(|member| blocker(member, target_level)).collect();
+    let blockers = if target_level > feature_level {
+        members
+            .iter()
+            .filter_map(|member| blocker(member, target_level))
+            .collect()
+    } else {
+        Vec::new()
+    };
     Ok(UpgradeStatusResponse {
         feature_level,
         target_level,

@@ -1,12 +1,13 @@
-//! The plan of a batch job, which binds it to what `PreviewBatch` has shown.
+//! The plan of a batch job, which restricts the job to the runs that `PreviewBatch` showed to the user.
 //!
 //! # Contract
 //! Temporal's request has no field for a plan, so its JSON form takes the place of the visibility query. No valid query
 //! begins with a brace, so a server that does not know plans rejects it. All jobs thus start through the same RPC, with
 //! its rules for roles, auditing, holds and migrations.
 //!
-//! A plan identifies its runs by their ids, or by *fingerprints* if the ids would take too much space. A run that the
-//! preview did not show has the fingerprint of another with a probability below 1 in 40,000.
+//! A plan identifies its runs by their ids, or by *fingerprints* (short hashes of the ids) if the ids would take too
+//! much space. A run that the preview did not show matches one of the fingerprints with a probability below 1 in
+//! 40,000.
 
 use bristlecone_base::proto_json;
 use bristlecone_proto::EntityKind;
@@ -37,7 +38,8 @@ pub fn of(request: &StartBatchOperationRequest) -> Result<Option<BatchPlan>, Rej
         return Ok(None);
     }
     let invalid = |reason: &str| invalid_argument(format!("invalid batch plan: {reason:.300}"));
-    let plan: BatchPlan = proto_json::from_slice(request.visibility_query.as_bytes()).map_err(|it| invalid(&it))?;
+    let plan: BatchPlan =
+        proto_json::from_slice(request.visibility_query.as_bytes()).map_err(|error| invalid(&error))?;
     if plan.query.is_empty() || plan.runs.len() > RUNS_MAX || plan.runs.iter().any(|run| run.run_id.is_empty()) {
         return Err(invalid(&format!(
             "it needs a query, and can list at most {RUNS_MAX} runs, each with its run id"
@@ -45,7 +47,7 @@ pub fn of(request: &StartBatchOperationRequest) -> Result<Option<BatchPlan>, Rej
     }
     let (fingerprints, rest): (&[Fingerprint], _) = plan.fingerprints.as_chunks();
     if !rest.is_empty() || fingerprints.len() > FINGERPRINTS_MAX || !fingerprints.is_sorted() {
-        return Err(invalid("`fingerprints` must be those of a preview"));
+        return Err(invalid("`fingerprints` must be copied unchanged from a preview"));
     }
     let (changes_activities, finds_task) = match &request.operation {
         Some(

@@ -26,13 +26,14 @@ const NO_TYPE: &str = "Either activity type must be set, or match all should be 
 pub fn check(request: &StartBatchOperationRequest) -> Result<(), Rejection> {
     let no_target =
         request.visibility_query.is_empty() && request.executions.is_empty() && request.target_executions.is_empty();
-    let operation = request.operation.as_ref();
-    let Some(operation) =
-        operation.filter(|_| !request.reason.is_empty() && !request.namespace.is_empty() && !no_target)
-    else {
-        return Err(invalid_argument(
-            "must provide required parameters: BatchType/Reason/Namespace/Query/Executions",
-        ));
+    let is_complete = !request.reason.is_empty() && !request.namespace.is_empty() && !no_target;
+    let operation = match &request.operation {
+        Some(operation) if is_complete => operation,
+        _ => {
+            return Err(invalid_argument(
+                "must provide required parameters: BatchType/Reason/Namespace/Query/Executions",
+            ));
+        }
     };
     if request.job_id.is_empty() {
         return Err(invalid_argument("JobId is not set on request."));
@@ -86,9 +87,9 @@ pub fn execution_type(operation: BatchOperationType) -> ExecutionType {
 /// Moves `target_executions` into the older `executions`, which every version's jobs read.
 pub fn merge_targets(request: &mut StartBatchOperationRequest) {
     let targets = std::mem::take(&mut request.target_executions).into_iter();
-    request.executions.extend(targets.map(|it| WorkflowExecution {
-        workflow_id: it.business_id,
-        run_id: it.run_id,
+    request.executions.extend(targets.map(|target| WorkflowExecution {
+        workflow_id: target.business_id,
+        run_id: target.run_id,
     }));
 }
 

@@ -46,11 +46,11 @@ pub fn start_request(request: &StartBatchOperationRequest, request_id: String) -
     let planned = plan
         .iter()
         .flat_map(|plan| &plan.runs)
-        .map(|it| (&it.business_id, &it.run_id));
+        .map(|run| (&run.business_id, &run.run_id));
     let listed: Vec<_> = request
         .executions
         .iter()
-        .map(|it| (&it.workflow_id, &it.run_id))
+        .map(|execution| (&execution.workflow_id, &execution.run_id))
         .chain(planned)
         .collect();
     if request.executions.is_empty() {

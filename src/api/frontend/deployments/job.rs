@@ -1,4 +1,5 @@
-//! Finishes the propagation of routing changes, and detects that versions have drained.
+//! The background job for worker deployments. It finishes propagating routing changes to the shards, and detects that
+//! versions have drained.
 //!
 //! # Contract
 //! The job runs on the meta group's leader. A version is drained once two searches, a grace period apart, have found no
@@ -21,7 +22,7 @@ use bristlecone_runtime::{next_tick, tick};
 
 use crate::frontend::Frontend;
 use crate::frontend::deployments::version_change;
-use bristlecone_base::config::DeploymentSettings;
+use bristlecone_config::DeploymentSettings;
 use bristlecone_engine::metadata::deployments::{self, NamespaceDeployments};
 use bristlecone_engine::metadata::jobs::{Job, LeaderJob, Outcome};
 use bristlecone_engine::routing::Result;
@@ -88,7 +89,7 @@ struct Search {
 impl LeaderJob for DeploymentJob {
     const JOB: Job = Job::WorkerDeployments;
 
-    /// Works until no subject is left. Each is retried on its own, so that one failure does not delay the others.
+    /// Works until no subject is left. Each is retried on its own, so that a failure does not delay the others.
     async fn pass(&mut self) -> Outcome {
         self.start_due();
         let mut due = next_tick(PASS_INTERVAL);
@@ -156,7 +157,7 @@ impl DeploymentJob {
                         .is_some_and(|entry| deployments::is_propagated(&entry.record));
                 if has_room && may_start && progress.is_due(&settings, now) {
                     progress.is_running = true;
-                    running = running + 1;
+                    running += 1;
                     self.start(namespace.record.clone(), subject.clone(), progress.last_search);
                 }
                 self.subjects.insert(subject, progress);
@@ -240,7 +241,8 @@ fn subjects_of(namespace_id: &str, all: &NamespaceDeployments) -> Vec<Subject> {
             subjects.push(subject("", entry.record.create_time.unwrap_or_default()));
         }
         let versions = entry.versions();
-        subjects.extend(versions.filter_map(|it| Some(subject(&it.version.build_id, it.draining_since()?))));
+        subjects
+            .extend(versions.filter_map(|listed| Some(subject(&listed.version.build_id, listed.draining_since()?))));
     }
     subjects
 }

@@ -23,7 +23,7 @@ use bristlecone_proto::temporal::api::deployment::v1::WorkerDeploymentVersion;
 use tokio::time::Instant;
 
 use super::{Frontend, Result, check, errors};
-pub(super) use registration::ChangeGates;
+pub(super) use registration::ChangeLocks;
 pub(super) use rollout::{RoutingRequest, routing_target};
 
 impl Frontend {

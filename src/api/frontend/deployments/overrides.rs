@@ -28,7 +28,11 @@ impl Frontend {
         namespace: &record::Namespace,
         requested: Option<&VersioningOverride>,
     ) -> Option<WorkerDeploymentVersion> {
-        versioning::of_override(requested?).filter(|_| self.settings_of(&namespace.name).deployments.reactivation)
+        let version = versioning::of_override(requested?)?;
+        if !self.settings_of(&namespace.name).deployments.reactivation {
+            return None;
+        }
+        Some(version)
     }
 
     /// Makes a version drain again if it is drained or inactive.
@@ -65,7 +69,7 @@ impl Frontend {
         deadline: Instant,
     ) -> Result<()> {
         let _turn = self
-            .change_gates()
+            .change_locks()
             .enter(&namespace.id, (&version.deployment_name, &version.build_id))
             .await;
         if self.can_reactivate(namespace, version) {

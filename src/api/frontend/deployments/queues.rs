@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::frontend::{Frontend, Result};
 
-/// Maximum number of queues that one call describes at the same time.
+/// Maximum number of queues that a single call describes at the same time.
 const CONCURRENT_DESCRIBES: usize = 16;
 const POLLERS_RETRY: RetryPolicy = RetryPolicy::constant("version_pollers", Duration::from_millis(200));
 
@@ -86,8 +86,8 @@ impl Frontend {
         outcome
     }
 
-    /// Looks for task queues that the target of a routing change lacks, and in which the current version has a backlog
-    /// or receives tasks. A queue that has moved to another deployment does not count.
+    /// Looks for task queues that are missing from the target version of a routing change, and in which the current
+    /// version has a backlog or receives tasks. A queue that has moved to another deployment does not count.
     pub(super) async fn check_missing_queues(
         &self,
         namespace_id: &str,
@@ -97,7 +97,7 @@ impl Frontend {
         let view = self.meta();
         let routing = view
             .deployment(namespace_id, &target.deployment_name)
-            .and_then(|it| it.record.routing.as_ref());
+            .and_then(|deployment| deployment.record.routing.as_ref());
         let current = routing.and_then(|routing| routing.current_deployment_version.as_ref());
         let Some(current) = current.and_then(|current| view.deployment_version(namespace_id, current)) else {
             return Ok(QueueCheck::default());

@@ -1,9 +1,10 @@
 //! Registers the task queues that versioned workers poll.
 //!
 //! # Contract
-//! A poll of a registered queue costs one lookup in the metadata view. The first polls of a queue wait for one change,
-//! so a version and its queue exist before its workers receive a task. A poll that a limit rejects does not reach the
-//! meta group's leader. The broker learns of the poller before the change, so a new version never appears unpolled.
+//! A poll of a registered queue costs one lookup in the metadata view. The first polls of a queue wait for the metadata
+//! change that registers it, so a version and its queue exist before its workers receive a task. A poll that a limit
+//! rejects does not reach the meta group's leader. The broker learns of the poller before the change, so a new version
+//! never appears unpolled.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -27,41 +28,41 @@ use super::version_change;
 use crate::frontend::poll::AcceptedPoll;
 use crate::frontend::{Frontend, Result};
 
-/// Maximum number of changes that one namespace's polls and starts have in flight on a node.
-const GATES_PER_NAMESPACE: u64 = 8;
+/// Maximum number of changes that a single namespace's polls and starts have in flight on a node.
+const LOCKS_PER_NAMESPACE: u64 = 8;
 /// How long a broker may take to record a new version's poller. The worker then polls again.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a poll that failed to register is held, so that its worker does not retry at once.
+/// How long a poll that failed to register is held, so that its worker does not retry immediately.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Lets callers that need the same change take turns, so that only the first one makes it. It also keeps one namespace
 /// from filling the meta group's mailbox.
 #[derive(Debug, Default)]
-pub(in crate::frontend) struct ChangeGates {
-    /// The gates that are in use, by namespace id and number.
-    gates: parking_lot::Mutex<BTreeMap<(String, u64), Weak<Gate>>>,
+pub(in crate::frontend) struct ChangeLocks {
+    /// The locks that are in use, by namespace id and number.
+    locks: parking_lot::Mutex<BTreeMap<(String, u64), Weak<ChangeLock>>>,
 }
 
-type Gate = Mutex<()>;
+type ChangeLock = Mutex<()>;
 
-impl ChangeGates {
+impl ChangeLocks {
     /// Waits for the callers that are ahead with the same `change`.
     pub(super) async fn enter(&self, namespace_id: &str, change: impl Hash) -> OwnedMutexGuard<()> {
-        self.gate(namespace_id, change).lock_owned().await
+        self.lock_for(namespace_id, change).lock_owned().await
     }
 
-    fn gate(&self, namespace_id: &str, change: impl Hash) -> Arc<Gate> {
+    fn lock_for(&self, namespace_id: &str, change: impl Hash) -> Arc<ChangeLock> {
         let mut hasher = DefaultHasher::new();
         change.hash(&mut hasher);
-        let key = (namespace_id.to_owned(), hasher.finish() % GATES_PER_NAMESPACE);
-        let mut gates = self.gates.lock();
-        if let Some(gate) = gates.get(&key).and_then(Weak::upgrade) {
-            return gate;
+        let key = (namespace_id.to_owned(), hasher.finish() % LOCKS_PER_NAMESPACE);
+        let mut locks = self.locks.lock();
+        if let Some(lock) = locks.get(&key).and_then(Weak::upgrade) {
+            return lock;
         }
-        gates.retain(|_, gate| gate.strong_count() > 0);
-        let gate = Arc::new(Mutex::new(()));
-        gates.insert(key, Arc::downgrade(&gate));
-        gate
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = Arc::new(Mutex::new(()));
+        locks.insert(key, Arc::downgrade(&lock));
+        lock
     }
 }
 
@@ -120,7 +121,7 @@ impl Frontend {
         let namespace = &accepted.namespace.record;
         let deadline = accepted.until;
         let same_change = (&version.deployment_name, &version.build_id, kind, name);
-        let _turn = self.change_gates().enter(&namespace.id, same_change).await;
+        let _turn = self.change_locks().enter(&namespace.id, same_change).await;
         if self.meta().version_has_queue(&namespace.id, &version, kind, name) {
             return Ok(());
         }

@@ -2,9 +2,9 @@
 //!
 //! # Contract
 //! A shard's leader routes tasks by its own copy of the metadata, which may lag. After a change, every shard is
-//! therefore fenced (see `shard::freshness`), and only then is the revision recorded as propagated. The caller waits
-//! for that, for a limited time. If a shard is unavailable, the deployment's update state stays in progress, and the
-//! meta group's leader finishes the propagation.
+//! therefore fenced: it commits to use metadata that includes the change (see `shard::freshness`). Only then is the
+//! revision recorded as propagated. The caller waits for that, for a limited time. If a shard is unavailable, the
+//! deployment's update state stays in progress, and the meta group's leader finishes the propagation.
 
 use std::time::Duration;
 

@@ -293,7 +293,7 @@ async fn the_close_event_can_be_waited_for() {
     assert_eq!(close_event(&model, &token, false).await, (vec![], Bytes::new()));
     assert_eq!(began.elapsed(), Duration::ZERO);
     let (closed, ()) = tokio::join!(close_event(&model, &token, true), async {
-        model.append(&[3, 4, 5], true)
+        model.append(&[3, 4, 5], true);
     });
     assert_eq!(closed, (vec![5], Bytes::new()));
     assert_eq!(close_event(&model, b"", false).await, (vec![5], Bytes::new()));

@@ -1,4 +1,5 @@
-//! For each RPC that may wait: which of its requests are long polls, and its pending response.
+//! Tells `long_poll.rs`, for each RPC that may wait, which requests are long polls, and which response makes the caller
+//! poll again (the *pending response*).
 
 use std::time::Duration;
 

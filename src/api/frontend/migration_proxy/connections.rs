@@ -58,8 +58,9 @@ impl Frontend {
 
 fn endpoint_of(namespace: &record::Namespace) -> Option<&TemporalEndpoint> {
     let migration = namespace.migration.as_ref()?;
-    migration
-        .endpoint
-        .as_ref()
-        .filter(|_| namespace.is_forwarded() || migration.phase() == Phase::Watching)
+    if namespace.is_forwarded() || migration.phase() == Phase::Watching {
+        migration.endpoint.as_ref()
+    } else {
+        None
+    }
 }

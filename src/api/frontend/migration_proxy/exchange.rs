@@ -1,4 +1,7 @@
-//! One call to Temporal, and the confirmation of its response.
+//! Forwards one call to Temporal for the migration proxy, and *confirms* the response before the caller gets it.
+//!
+//! To confirm a response is to make sure that a cutover cannot lose what it reports. During an import, this takes a
+//! *dirty marker*: a row which says that the entity must be copied from Temporal again.
 //!
 //! # Contract
 //! | After Temporal has responded to | The response is confirmed once |
@@ -7,8 +10,9 @@
 //! | A request for a further page | It arrives, since the first page was confirmed |
 //! | Any other read or write | A read barrier shows that Temporal still owns the namespace, which is not sealed |
 //!
-//! A failure is confirmed too: it may hide an effect, or reveal one. While the namespace is sealed, the response waits
-//! for the outcome of the cutover. So a node with stale metadata can forward a call, but never acknowledge it.
+//! A failure is confirmed too: the call may have taken effect anyway, or the error may reveal the effect of another
+//! call. While the namespace is sealed for the last step of a cutover, the response waits for the outcome of the
+//! cutover. So a node with stale metadata can forward a call, but never acknowledge it.
 //!
 //! An exchange is a task of its own, so that a write gets its dirty marker even if its caller has gone.
 
@@ -219,7 +223,9 @@ impl Passage {
                 },
             ),
         ] {
-            if let Some(value) = value.parse().ok().filter(|_| !value.is_empty()) {
+            if !value.is_empty()
+                && let Ok(value) = value.parse()
+            {
                 metadata.insert(name, value);
             }
         }
@@ -288,8 +294,8 @@ impl Passage {
         let started = namespace
             .migration
             .as_ref()
-            .filter(|it| it.phase().is_importing())
-            .and_then(|it| it.started);
+            .filter(|migration| migration.phase().is_importing())
+            .and_then(|migration| migration.started);
         if !started.is_some_and(|started| forwarded.note_poll(poller.of_queue(nanos(&started)))) {
             return;
         }
@@ -347,6 +353,7 @@ impl Passage {
         let needs_marker = |phase: Phase| phase.is_importing() && !subject.encoded_id.is_empty();
         let confirming = async {
             let mut is_current = false;
+            let mut retries = REFUSAL_RETRY.begin();
             loop {
                 let Some(namespace) = self.namespace().filter(|entry| entry.record.is_forwarded()) else {
                     return Ok(false);
@@ -371,7 +378,7 @@ impl Passage {
                         {
                             return Ok(true);
                         }
-                        sleep(REFUSAL_RETRY.pause_after(1)).await;
+                        retries.pause().await;
                     }
                     _ if is_current => return Ok(true),
                     _ => {
@@ -405,7 +412,10 @@ impl Passage {
         } else {
             return Ok(false);
         };
-        let Some(execution) = execution.filter(|_| started.is_some()) else {
+        if started.is_none() {
+            return Ok(false);
+        }
+        let Some(execution) = execution else {
             return Ok(false);
         };
         let entity = entity_id(namespace, &execution.workflow_id);
@@ -417,10 +427,13 @@ impl Passage {
             Ok(run) => {
                 let activities = run.pending_activities.into_iter();
                 let mut pending = activities
-                    .map(|it| (Some(it.activity_id), it.attempt, it.last_started_time))
-                    .chain(run.pending_workflow_task.map(|it| (None, it.attempt, it.started_time)));
+                    .map(|activity| (Some(activity.activity_id), activity.attempt, activity.last_started_time))
+                    .chain(
+                        run.pending_workflow_task
+                            .map(|task| (None, task.attempt, task.started_time)),
+                    );
                 let task = (activity_id, attempt, started);
-                Ok(pending.any(|it| it == task))
+                Ok(pending.any(|candidate| candidate == task))
             }
             Err(rejection) if rejection.code == code::NOT_FOUND => Ok(false),
             Err(rejection) => Err(rejection),

@@ -189,7 +189,10 @@ impl Layout {
             (&self.namespace, namespace, true),
             (&self.request_id, request_id, self.kind.is_write()),
         ] {
-            if let Some(&number) = path.0.first().filter(|_| is_needed && path.bytes(&request).is_empty()) {
+            if is_needed
+                && let Some(&number) = path.0.first()
+                && path.bytes(&request).is_empty()
+            {
                 let mut longer = Vec::from(request);
                 encoding::string::encode(number, &value.to_owned(), &mut longer);
                 request = longer.into();
@@ -202,12 +205,9 @@ impl Layout {
     /// `force_create_new_workflow_task`.
     pub fn without_eager_task(&self, request: &Bytes) -> Bytes {
         let (eager, forced) = &self.eager;
-        let Some(&number) = eager
-            .0
-            .first()
-            .filter(|_| eager.is_set(request) && !forced.is_set(request))
-        else {
-            return request.clone();
+        let number = match eager.0.first() {
+            Some(&number) if eager.is_set(request) && !forced.is_set(request) => number,
+            _ => return request.clone(),
         };
         // The last occurrence of a field counts.
         let mut longer = request.to_vec();
@@ -274,8 +274,8 @@ mod tests {
     /// case.
     #[test]
     fn only_settings_and_what_cannot_move_are_written_without_a_subject() {
-        let has_none = |it: &Layout| {
-            [&it.token, &it.schedule_id, &it.requested.0]
+        let has_none = |layout: &Layout| {
+            [&layout.token, &layout.schedule_id, &layout.requested.0]
                 .iter()
                 .all(|path| path.0.is_empty())
         };

@@ -1,4 +1,5 @@
-//! The few calls that the migration proxy refuses for their content, or does not pass on unchanged.
+//! Handles the few requests that the migration proxy must inspect, because it rejects them for their content or changes
+//! them before it forwards them to Temporal.
 
 use bristlecone_migrate::job::undo_cutover_changes;
 use bristlecone_migrate::source::HANDOVER_KEY;
@@ -40,7 +41,8 @@ pub fn check(method: &str, request: &Bytes, encoded_id: &str) -> Result<()> {
 pub fn replaces_notes(method: &str, request: &Bytes) -> bool {
     let patch = || api::PatchScheduleRequest::decode(request.clone()).ok()?.patch;
     method == "UpdateSchedule"
-        || (method == "PatchSchedule" && patch().is_some_and(|it| !(it.pause.is_empty() && it.unpause.is_empty())))
+        || (method == "PatchSchedule"
+            && patch().is_some_and(|patch| !(patch.pause.is_empty() && patch.unpause.is_empty())))
 }
 
 /// Makes an update return once it is accepted, after which its SDK polls that run for the outcome. If its wait were
@@ -74,19 +76,21 @@ fn operators_setting(update: &api::UpdateNamespaceRequest) -> Option<&'static st
     let is_replication = update
         .replication_config
         .as_ref()
-        .is_some_and(|it| it.encoded_len() > 0);
+        .is_some_and(|replication| replication.encoded_len() > 0);
     let settings = [
         (
-            info.is_some_and(|it| it.state != 0 && it.state() != NamespaceState::Registered),
+            info.is_some_and(|info| info.state != 0 && info.state() != NamespaceState::Registered),
             "state",
         ),
         (
-            info.is_some_and(|it| it.data.keys().any(|key| key.starts_with(HANDOVER_KEY))),
+            info.is_some_and(|info| info.data.keys().any(|key| key.starts_with(HANDOVER_KEY))),
             "handover record",
         ),
         (update.promote_namespace || is_replication, "replication"),
         (
-            config.is_some_and(|it| !(it.history_archival_uri.is_empty() && it.visibility_archival_uri.is_empty())),
+            config.is_some_and(|config| {
+                !(config.history_archival_uri.is_empty() && config.visibility_archival_uri.is_empty())
+            }),
             "archival URI",
         ),
     ];

@@ -1,8 +1,8 @@
-//! Carries task tokens and history tokens across a change of owner.
+//! Keeps task tokens and history page tokens usable when a namespace moves between Temporal and this cluster.
 //!
-//! Temporal's tokens are unsigned messages, from `token/v1/message.proto` in its server. Ours begin with a byte that is
-//! not a field's key, so the two cannot be confused. An unsigned token proves nothing: its caller must be authorized in
-//! the namespace that it names, and the state machine accepts it only for an imported attempt.
+//! Temporal's tokens are unsigned messages, from `token/v1/message.proto` in its server. Ours begin with a byte that
+//! cannot begin a protobuf field, so the two cannot be confused. An unsigned token proves nothing: its caller must be
+//! authorized in the namespace that it names, and the state machine accepts it only for an imported attempt.
 
 use bristlecone_base::token::Tokens;
 use bristlecone_proto::entity::{ActivityTaskToken, EntityId, HistoryPageToken, WorkflowTaskToken};
@@ -152,7 +152,7 @@ pub fn history_from_temporal(token: &[u8], entity: &EntityId, tokens: &Tokens) -
 pub(super) fn converted_page(request: &[u8], tokens: &Tokens) -> Option<Bytes> {
     let request = GetWorkflowExecutionHistoryRequest::decode(request)
         .ok()
-        .filter(|it| it.wait_new_event)?;
+        .filter(|request| request.wait_new_event)?;
     let own: HistoryPageToken = tokens.open(&request.next_page_token).ok()?;
     let next_event_id = if is_first_page(&own) { 1 } else { own.next_event_id };
     let run_id = if own.run_id.is_empty() {

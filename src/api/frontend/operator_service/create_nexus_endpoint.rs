@@ -1,7 +1,7 @@
 //! `CreateNexusEndpoint` gives a task queue or URL an endpoint name. Every live node knows about the endpoint when the
 //! call returns.
 
-use bristlecone_base::config::Settings;
+use bristlecone_config::Settings;
 use bristlecone_machine::validate;
 use bristlecone_proto::Message;
 use bristlecone_proto::node::meta_call;

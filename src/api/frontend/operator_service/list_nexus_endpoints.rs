@@ -2,7 +2,7 @@
 
 use std::ops::Bound::{Excluded, Unbounded};
 
-use bristlecone_base::config::FrontendSettings;
+use bristlecone_config::FrontendSettings;
 use bristlecone_engine::metadata::endpoints;
 use bristlecone_proto::Message;
 use bristlecone_proto::reply;

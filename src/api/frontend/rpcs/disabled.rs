@@ -1,8 +1,8 @@
 //! Rejections for RPCs whose feature is permanently disabled here.
 //!
 //! Each matches the response of a Temporal server with that feature turned off, which is Temporal's default. The
-//! features are deprecated, unfinished in the API, or depend on something that this server lacks. Every function takes
-//! the name of the RPC.
+//! features are deprecated, unfinished in the API, or depend on something that this server does not have. Every
+//! function takes the name of the RPC.
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::reply::{code, not_found, permission_denied, plain};

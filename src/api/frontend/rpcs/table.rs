@@ -23,8 +23,8 @@
 //! An RPC under `disabled` has no handler and returns the rejection from the named function of [`disabled`]. An RPC
 //! under `unimplemented` returns `UNIMPLEMENTED`. Both declare a permission and an audit rule, which apply first.
 
-use bristlecone_base::memory::Priority;
 use bristlecone_base::token::Tokens;
+use bristlecone_proto::Priority;
 
 use super::{
     ADMIN_SERVICE, Action, LongPoll, MetadataAccess, OPERATOR_SERVICE, Policy, ResponseCost, Rpc, RpcRequest,

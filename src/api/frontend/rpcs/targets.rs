@@ -1,4 +1,5 @@
-//! The [`Target`] of each RPC whose request says more about what it acts on than a namespace name.
+//! Extracts from a request what authorization and the audit log need beyond its namespace name, such as the namespace
+//! id in a task token, or the ids to record. The result is a [`Target`].
 //!
 //! The `target` column of the RPC table names one of these functions, which adds to the request's namespace field.
 
@@ -242,11 +243,11 @@ pub(super) fn patched_schedule<'a>(request: &'a PatchScheduleRequest, _: &Tokens
 
 /// Has a call recorded if it tells a schedule to terminate its running workflows.
 fn overlapping<'a>(id: &str, schedule: Option<&Schedule>, patch: Option<&SchedulePatch>) -> Target<'a> {
-    let own = schedule.and_then(|it| Some(it.policies.as_ref()?.overlap_policy()));
-    let trigger = patch.and_then(|it| Some(it.trigger_immediately.as_ref()?.overlap_policy()));
+    let own = schedule.and_then(|schedule| Some(schedule.policies.as_ref()?.overlap_policy()));
+    let trigger = patch.and_then(|patch| Some(patch.trigger_immediately.as_ref()?.overlap_policy()));
     let backfills = patch
         .into_iter()
-        .flat_map(|it| &it.backfill_request)
+        .flat_map(|patch| &patch.backfill_request)
         .map(BackfillRequest::overlap_policy);
     match backfills
         .chain(own)
@@ -263,10 +264,14 @@ fn overlapping<'a>(id: &str, schedule: Option<&Schedule>, patch: Option<&Schedul
 
 pub(super) fn deployment_version<'a>(request: &'a DeleteWorkerDeploymentVersionRequest, _: &Tokens) -> Target<'a> {
     #[expect(deprecated, reason = "older clients send only this field")]
-    let (older, newer) = (&request.version, request.deployment_version.as_ref());
+    let older = &request.version;
+    let newer = request.deployment_version.as_ref();
     audited([(
         "id",
-        newer.map_or_else(|| older.clone(), |it| format!("{}.{}", it.deployment_name, it.build_id)),
+        newer.map_or_else(
+            || older.clone(),
+            |version| format!("{}.{}", version.deployment_name, version.build_id),
+        ),
     )])
 }
 
@@ -299,9 +304,15 @@ pub(super) fn batch<'a>(request: &'a StartBatchOperationRequest, _: &Tokens) -> 
         Some(Operation::SignalOperation(_)) => "signal",
         Some(_) | None => "other",
     };
-    let older = executions.iter().map(|it| [&it.workflow_id, &it.run_id]);
+    let older = executions
+        .iter()
+        .map(|execution| [&execution.workflow_id, &execution.run_id]);
     let targets: Vec<_> = older
-        .chain(target_executions.iter().map(|it| [&it.business_id, &it.run_id]))
+        .chain(
+            target_executions
+                .iter()
+                .map(|target| [&target.business_id, &target.run_id]),
+        )
         .collect();
     audited([
         ("id", job_id.clone()),
@@ -345,7 +356,7 @@ pub(super) fn updated_namespace<'a>(request: &'a UpdateNamespaceRequest, _: &Tok
             "retention",
             config
                 .workflow_execution_retention_ttl
-                .map(|it| it.to_string())
+                .map(|retention| retention.to_string())
                 .unwrap_or_default(),
         ),
         ("retention_by_outcome", outcomes.collect::<Vec<_>>().join(",")),

@@ -42,7 +42,7 @@ pub(super) async fn workflow_of(
         .workflow_execution_info
         .as_ref()
         .and_then(|info| info.r#type.as_ref());
-    if workflow_type.is_none_or(|it| it.name != batch::workflow::WORKFLOW_TYPE) {
+    if workflow_type.is_none_or(|workflow_type| workflow_type.name != batch::workflow::WORKFLOW_TYPE) {
         return Err(reply::not_found(format!("{job_id} is a workflow, and not a batch job")));
     }
     Ok(*workflow)

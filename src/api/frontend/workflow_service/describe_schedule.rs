@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bristlecone_proto::Required;
 use bristlecone_proto::entity::{EntityId, ScheduleDescription};
 use bristlecone_proto::reply::code;
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -30,7 +31,7 @@ pub async fn handle(
             .call(&entity, request.clone(), call.work_deadline())
             .await?;
         if !unsettled || Instant::now() + PAUSE >= give_up {
-            break response.unwrap_or_default();
+            break response.required("ScheduleDescription.response")?;
         }
         tokio::time::sleep(PAUSE).await;
     };

@@ -96,7 +96,7 @@ pub async fn handle(
         } else {
             Default::default()
         },
-        config: config.filter(|_| request.report_config),
+        config: if request.report_config { config } else { None },
         effective_rate_limit: effective,
         versioning_info: (!is_sticky).then(|| versioning_info(meta.queue_routing(&key.namespace_id, kind, &key.name))),
         task_queue_status: request.include_task_queue_status.then_some(status),
@@ -150,8 +150,8 @@ fn versioning_info(routing: Option<&QueueRouting>) -> TaskQueueVersioningInfo {
     let ramp = routing.filter(|routing| routing.is_ramping());
     let current = routing.and_then(|routing| routing.current.as_ref());
     let changes = [
-        routing.and_then(|it| it.current_changed_time),
-        ramp.and_then(|it| it.ramping_changed_time),
+        routing.and_then(|routing| routing.current_changed_time),
+        ramp.and_then(|ramp| ramp.ramping_changed_time),
     ];
     // Temporal converts an unset time to the Unix epoch once the queue belongs to a version.
     let default_time = if routing.is_some() {
@@ -219,7 +219,7 @@ async fn by_version(
             };
             let of_type = TaskQueueTypeInfo {
                 pollers: if request.report_pollers { pollers } else { Vec::new() },
-                stats: stats.filter(|_| request.report_stats),
+                stats: if request.report_stats { stats } else { None },
             };
             infos
                 .entry(name)

@@ -22,7 +22,7 @@ pub async fn handle(frontend: Frontend, call: Call, request: ListSchedulesReques
     let schedules = page
         .executions
         .into_iter()
-        .map(|it| schedules::list_entry(it, &namespace_id, now))
+        .map(|execution| schedules::list_entry(execution, &namespace_id, now))
         .collect();
     Ok(ListSchedulesResponse {
         schedules,

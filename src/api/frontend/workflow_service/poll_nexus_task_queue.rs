@@ -1,7 +1,7 @@
 //! `PollNexusTaskQueue` waits for a Nexus task or a worker command. The response is empty if none arrives in time.
 //! Workers also send their heartbeats with this poll.
 
-use bristlecone_base::config::TaskType;
+use bristlecone_config::TaskType;
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::temporal::api::enums::v1::TaskQueueKind;
 use bristlecone_proto::temporal::api::workflowservice::v1::{PollNexusTaskQueueRequest, PollNexusTaskQueueResponse};
@@ -27,7 +27,7 @@ pub async fn handle(
             queue: request.task_queue,
             identity: request.identity,
             version: request.worker_version_capabilities,
-            deployment: request.deployment_options.filter(|_| !is_control),
+            deployment: if is_control { None } else { request.deployment_options },
             worker_instance_key: request.worker_instance_key,
             tasks_per_second_max: None,
         },

@@ -1,6 +1,6 @@
 //! `PollWorkflowTaskQueue` waits for a workflow task. The response is empty if none arrives in time.
 
-use bristlecone_base::config::TaskType;
+use bristlecone_config::TaskType;
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::{

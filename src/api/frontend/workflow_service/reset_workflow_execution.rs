@@ -44,7 +44,7 @@ pub async fn handle(
     let is_cluster_writer = call
         .claims
         .as_ref()
-        .is_some_and(|it| it.system.with_included().contains(Roles::WRITE));
+        .is_some_and(|claims| claims.system.with_included().contains(Roles::WRITE));
     let may_cross_namespaces = is_cluster_writer || !frontend.guard().is_enforcing();
     let settings = frontend.settings_of(&request.namespace);
     let reset = Reset {

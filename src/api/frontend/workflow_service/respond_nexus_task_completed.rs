@@ -1,6 +1,6 @@
 //! `RespondNexusTaskCompleted` delivers a worker's reply to the caller of a Nexus task.
 
-use bristlecone_base::config::Settings;
+use bristlecone_config::Settings;
 use bristlecone_engine::nexus;
 use bristlecone_proto::entity::NexusTaskToken;
 use bristlecone_proto::node::nexus_task_result::Outcome;

@@ -24,8 +24,8 @@ pub async fn handle(
         start,
         frontend.router().call(&entity, request, call.work_deadline()).await,
     )?;
-    frontend
-        .reactivate(&namespace.record, pinned_to.filter(|_| response.started))
-        .await;
+    if response.started {
+        frontend.reactivate(&namespace.record, pinned_to).await;
+    }
     Ok(response)
 }

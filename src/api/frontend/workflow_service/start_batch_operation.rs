@@ -24,7 +24,7 @@ pub async fn handle(
         EntityKind::NexusOperation => settings.frontend.standalone_operations,
         EntityKind::Workflow | EntityKind::Schedule => true,
     };
-    if let Some(operation) = request.operation.as_ref().filter(|_| !is_supported) {
+    if !is_supported && let Some(operation) = &request.operation {
         let name = batch::request::operation_type(operation);
         return Err(invalid_argument(format!(
             "The operation type {name:?} is not supported for this namespace"

@@ -30,8 +30,8 @@ pub async fn handle(
             .start_workflow(&entity, request, call.work_deadline())
             .await,
     )?;
-    frontend
-        .reactivate(&namespace.record, pinned_to.filter(|_| response.started))
-        .await;
+    if response.started {
+        frontend.reactivate(&namespace.record, pinned_to).await;
+    }
     Ok(response)
 }

@@ -1,6 +1,6 @@
 //! `UpdateTaskQueueConfig` sets a task queue's cluster-wide rate limits, concurrency limit and fairness weights.
 
-use bristlecone_base::config::TaskType;
+use bristlecone_config::TaskType;
 use bristlecone_engine::matching::RUNNING_MAX;
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_proto::node::{QueueKey, UpdateQueueConfig, meta_call};
@@ -75,7 +75,7 @@ fn check_concurrency_limit(request: &UpdateTaskQueueConfigRequest) -> Result<()>
     if update.reason.len() > REASON_MAX
         || [&update.reason, &request.identity]
             .iter()
-            .any(|it| it.contains(char::is_control))
+            .any(|text| text.contains(char::is_control))
     {
         return invalid(format!(
             "the reason must be at most {REASON_MAX} bytes; it and the identity must have no control characters"

@@ -20,16 +20,11 @@ pub async fn handle(
     check::run_to_change(&execution.workflow_id, &execution.run_id, &frontend.settings().core)?;
     let entity = entity_id(&namespace.record, &execution.workflow_id);
     let response = frontend.router().call(&entity, request, call.work_deadline()).await?;
-    let changed = response
-        .workflow_execution_options
-        .as_ref()
-        .filter(|_| response.update_time.is_some());
-    let requested = changed.and_then(|options| options.versioning_override.as_ref());
-    frontend
-        .reactivate(
-            &namespace.record,
-            frontend.version_to_reactivate(&namespace.record, requested),
-        )
-        .await;
+
+    let has_changed = response.update_time.is_some();
+    if has_changed && let Some(options) = &response.workflow_execution_options {
+        let version = frontend.version_to_reactivate(&namespace.record, options.versioning_override.as_ref());
+        frontend.reactivate(&namespace.record, version).await;
+    }
     Ok(response)
 }

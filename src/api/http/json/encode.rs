@@ -105,9 +105,12 @@ impl Output {
         for field in message.fields() {
             if let Some(&json) = leaves.get(field.json_name()) {
                 self.name(&field)?;
-                match json.members().filter(|_| field.is_map()) {
-                    Some(entries) => self.sorted(entries)?,
-                    None => self.push(json.text())?,
+                if field.is_map()
+                    && let Some(entries) = json.members()
+                {
+                    self.sorted(entries)?;
+                } else {
+                    self.push(json.text())?;
                 }
             } else if let Some(contents) = walked.get(&field.number())
                 && let Some(nested) = walked_type(&field)
@@ -166,7 +169,8 @@ impl Output {
             (_, Some(elements)) => (["[", "]"], Box::new(elements.map(|value| (None, value)))),
             (None, None) => return self.push(json.text()),
         };
-        let ([open, close], margin) = (brackets, "  ".repeat(level));
+        let [open, close] = brackets;
+        let margin = "  ".repeat(level);
         self.enclose([open, &format!("\n{margin}{close}")], items, |output, (name, value)| {
             let name = name.map_or(String::new(), |name: Json<'_>| format!("{}: ", name.text()));
             output.push(&format!("\n{margin}  {name}"))?;
@@ -207,13 +211,14 @@ impl<'a> Fields<'a> {
         while !rest.is_empty() {
             let start = rest;
             let (number, content) = next_field(&mut rest).ok_or_else(|| failed("malformed protobuf"))?;
-            match content.filter(|_| {
+            let is_walked = || {
                 message
                     .get_field(number)
                     .is_some_and(|field| walked_type(&field).is_some())
-            }) {
-                Some(content) => fields.walked.entry(number).or_default().push(content),
-                None => fields
+            };
+            match content {
+                Some(content) if is_walked() => fields.walked.entry(number).or_default().push(content),
+                _ => fields
                     .leaves
                     .extend_from_slice(start.get(..start.len() - rest.len()).unwrap_or_default()),
             }

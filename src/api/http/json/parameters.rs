@@ -88,7 +88,11 @@ fn resolve(message: &MessageDescriptor, path: &str) -> Result<Option<(Vec<FieldD
             return Ok(None);
         };
         let is_singular = !field.is_list() && !field.is_map() && parents.len() < PATH_LENGTH_MAX;
-        let nested = field.kind().as_message().filter(|_| is_singular).cloned();
+        let nested = if is_singular {
+            field.kind().as_message().cloned()
+        } else {
+            None
+        };
         message = nested.ok_or_else(|| format!("invalid path: {name:?} is not a message"))?;
         parents.push(field);
         rest = after;

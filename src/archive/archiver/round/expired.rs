@@ -1,8 +1,12 @@
-//! Looks for runs in the archive: before the cluster's copy of an expired one is purged, and before a late upload.
+//! The steps of an archival round that check what the archive already contains.
+//!
+//! Before an expired run is purged from the cluster, the round checks that its archived copy is still intact. Before a
+//! run is uploaded late, the round checks that no operator has deleted it from the archive in the meantime.
 //!
 //! # Contract
-//! A part counts as archived only if it is read back intact now, or if an operator has deleted the run from the
-//! archive. The round uploads the other parts, whatever the run's head says about them.
+//! An expired run's history or visibility record counts as archived only if it can be read back intact now, or if an
+//! operator has deleted the run from the archive. Otherwise the round uploads it again, even if the run's stored state
+//! says that it is archived.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +26,9 @@ const LOOKUPS_MAX: usize = 4 * UPLOADS_MAX;
 impl Round<'_> {
     /// Corrects `closed.archived` of the expired runs, and returns the runs that are not delayed.
     pub(super) async fn check_expired(&self, candidates: Vec<Candidate>) -> Vec<Candidate> {
-        let (mut expired, mut others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|it| it.closed.is_expired);
+        let (mut expired, mut others): (Vec<_>, Vec<_>) = candidates
+            .into_iter()
+            .partition(|candidate| candidate.closed.is_expired);
         if self.wanted.history {
             expired = self.check_histories(expired).await;
         }
@@ -81,7 +87,7 @@ impl Round<'_> {
         };
         let archive = &archive;
         let checks = stream::iter(candidates)
-            .map(|it| self.check_history(archive, it))
+            .map(|candidate| self.check_history(archive, candidate))
             .buffer_unordered(UPLOADS_MAX);
         let (checked, losses): (Vec<_>, Vec<bool>) = checks.collect::<Vec<_>>().await.into_iter().flatten().unzip();
         let histories = losses.into_iter().map(u64::from).sum();
@@ -150,36 +156,38 @@ impl Round<'_> {
                     self.archiver.forget_description(&self.namespace.id);
                 }
             }
-            Err(error) => candidates.drain(..).for_each(|it| self.delay(&it.run, &error)),
+            Err(error) => candidates
+                .drain(..)
+                .for_each(|candidate| self.delay(&candidate.run, &error)),
         }
         candidates
     }
 
     async fn skip_deleted_parts(&self, uri: &str, parts: ArchiveParts, candidates: Vec<Candidate>) -> Vec<Candidate> {
         let late = self.archiver.ctx.time().saturating_sub(LATE);
-        let lacks_part = |has: ArchiveParts| (parts.history && !has.history) || (parts.visibility && !has.visibility);
-        let (suspects, mut others): (Vec<_>, Vec<_>) = candidates
-            .into_iter()
-            .partition(|it| (it.closed.is_expired || it.run.due < late) && lacks_part(it.closed.archived));
+        let needs_upload = |has: ArchiveParts| (parts.history && !has.history) || (parts.visibility && !has.visibility);
+        let (suspects, mut others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|candidate| {
+            (candidate.closed.is_expired || candidate.run.due < late) && needs_upload(candidate.closed.archived)
+        });
         let Some(archive) = self.open(uri, &suspects).await else {
             return others;
         };
         let archive = &archive;
-        let check = |mut it: Candidate| async move {
+        let check = |mut candidate: Candidate| async move {
             if self.is_delayed() {
-                self.delay(&it.run, "");
+                self.delay(&candidate.run, "");
                 return None;
             }
             if archive
-                .is_deleted(&it.identity())
+                .is_deleted(&candidate.identity())
                 .await
-                .inspect_err(|error| self.delay(&it.run, error))
+                .inspect_err(|error| self.delay(&candidate.run, error))
                 .ok()?
             {
-                it.closed.archived.history |= parts.history;
-                it.closed.archived.visibility |= parts.visibility;
+                candidate.closed.archived.history |= parts.history;
+                candidate.closed.archived.visibility |= parts.visibility;
             }
-            Some(it)
+            Some(candidate)
         };
         let checked: Vec<_> = stream::iter(suspects)
             .map(check)

@@ -21,7 +21,7 @@ pub(super) const METRICS: &[Metric] = &[
     .transient(),
     gauge(
         "node_starved",
-        "1 while timeouts are longer because this node, or most others, lack CPU or disk time.",
+        "1 while timeouts are extended because this node, or most of its peers, are short of CPU or disk time.",
     )
     .transient(),
     gauge(
@@ -31,7 +31,7 @@ pub(super) const METRICS: &[Metric] = &[
     .transient(),
     gauge(
         "clock_offset_seconds",
-        "How far this node's clock is ahead of the median clock. 0 if it hears no peer.",
+        "How far this node's clock is ahead of the median clock. 0 if no peer is sending heartbeats.",
     )
     .transient(),
     gauge(
@@ -56,12 +56,12 @@ pub(super) const METRICS: &[Metric] = &[
     .transient(),
     gauge(
         "cluster_moves_stuck",
-        "Those moves that have made no progress for a minute or more.",
+        "Moves of replicas that have made no progress for a minute or more.",
     )
     .transient(),
     gauge(
         "cluster_moves_remaining_bytes",
-        "Estimated bytes that the snapshots of those moves have yet to send.",
+        "Estimated bytes of snapshots that the moves in progress have yet to send.",
     )
     .transient(),
     gauge(
@@ -71,7 +71,7 @@ pub(super) const METRICS: &[Metric] = &[
     .transient(),
     counter(
         "cluster_moves_started",
-        "Moves of replicas that this node planned, or was asked for by an operator.",
+        "Moves of replicas that this node started, automatically or at an operator's request.",
     )
     .by(&["reason"])
     .zeroed(&[&[
@@ -103,13 +103,13 @@ pub(super) const METRICS: &[Metric] = &[
     .transient(),
     gauge(
         "leader_job_last_error_timestamp_seconds",
-        "Unix time of the job's last error on this node, or 0.",
+        "Unix time of the last error of a job of the metadata leader on this node. 0 if there was none.",
     )
     .by(&["name"])
     .transient(),
     gauge(
         "leader_job_failing_seconds",
-        "For how long the job has been failing. 0 except on the metadata leader.",
+        "How long a job of the metadata leader has been failing. 0 on all other nodes.",
     )
     .by(&["name"])
     .transient(),
@@ -140,43 +140,44 @@ pub(super) const METRICS: &[Metric] = &[
     .transient(),
     gauge(
         "standby_promotable",
-        "1 if this standby node has a point. Only a standby has this series.",
+        "1 if this standby node has a restore point and can be promoted. Only a standby has this series.",
     )
     .transient()
     .on_first_use(),
     gauge(
         "standby_promoting",
-        "1 once this standby node has stopped following for a promotion.",
+        "1 once this standby node has stopped following the backup because it is being promoted.",
     )
     .transient()
     .on_first_use(),
     gauge(
         "standby_failing",
-        "1 while this standby node has a problem that `standby status` explains.",
+        "1 while this standby node cannot follow the backup, cannot read or write takeover records, or has seen \
+         another cluster take over. `standby status` has the reason. Lag and an old backup do not count.",
     )
     .transient()
     .on_first_use(),
     gauge(
         "standby_point_age_seconds",
-        "The age of the point that this standby node has.",
+        "The age of the last restore point that this standby node has applied.",
     )
     .transient()
     .on_first_use(),
     gauge(
         "standby_backup_age_seconds",
-        "The age of the newest point that it has seen in the backup.",
+        "The age of the newest restore point that this standby node has seen in the backup.",
     )
     .transient()
     .on_first_use(),
     gauge(
         "standby_unapplied_points",
-        "Points that it has not applied yet, up to 1,000.",
+        "Restore points that this standby node has not applied yet, up to 1,000.",
     )
     .transient()
     .on_first_use(),
     gauge(
         "standby_lag_seconds",
-        "The age of the oldest point that it has not applied, or 0.",
+        "The age of the oldest restore point that this standby node has not applied, or 0.",
     )
     .transient()
     .on_first_use(),
@@ -236,7 +237,7 @@ pub(super) const METRICS: &[Metric] = &[
     .transient(),
     gauge(
         "raft_replica_lag_entries",
-        "Log entries that the replica on `peer` lacks. Only the leader reports it.",
+        "Log entries that the replica on `peer` is missing. Only the leader reports it.",
     )
     .by(&["group", "peer"])
     .transient(),
@@ -294,7 +295,7 @@ pub(super) const METRICS: &[Metric] = &[
     counter("raft_snapshots_installed", "Snapshots that this node installed."),
     gauge(
         "peer_relayed",
-        "1 if this node reaches the member only through another one.",
+        "1 if this node reaches the member only through a relay.",
     )
     .by(&["peer", "peer_name"])
     .transient(),

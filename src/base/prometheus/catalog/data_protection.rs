@@ -9,7 +9,7 @@ const STORE: &[&str] = &["operation", "scheme"];
 pub(super) const METRICS: &[Metric] = &[
     gauge(
         "backup_point_age_seconds",
-        "The period whose writes a restore could lose now. 0 before the first backup.",
+        "How many seconds of recent writes a restore could lose now. 0 before the first backup.",
     ),
     gauge("backup_overdue", "1 while the backup is overdue."),
     gauge("backup_scheduled", "1 if the cluster has a backup schedule."),
@@ -42,7 +42,7 @@ pub(super) const METRICS: &[Metric] = &[
     histogram(
         "backup_pause_seconds",
         Seconds,
-        "Time for which a restore point held this node's writes.",
+        "Seconds for which taking a restore point paused this node's writes.",
     ),
     gauge(
         "backup_unshipped_bytes",
@@ -58,7 +58,7 @@ pub(super) const METRICS: &[Metric] = &[
     .by(NAMESPACE),
     gauge(
         "archival_oldest_age_seconds",
-        "How long the oldest of those runs has been due.",
+        "How long the oldest run in `archival_backlog_runs` has been waiting.",
     )
     .by(NAMESPACE),
     counter(
@@ -89,8 +89,9 @@ pub(super) const METRICS: &[Metric] = &[
         ]),
     counter(
         "migration_proxy_calls",
-        "Calls of moving namespaces. The `event` is `forwarded` for each call to Temporal, `queued` for a wait in a \
-         cutover, and `repeated` if a cutover overtook the response, so that the call ran again here.",
+        "Calls for namespaces that are being migrated. The `event` is `forwarded` for each call to Temporal, `queued` \
+         if a call waited for a cutover, and `repeated` if the cutover happened before Temporal responded, so that \
+         the call ran again here.",
     )
     .by(&["event"])
     .on_first_use(),
@@ -100,9 +101,12 @@ pub(super) const METRICS: &[Metric] = &[
     )
     .by(NAMESPACE)
     .on_first_use(),
-    gauge("migration_runs_copied", "Runs that it has copied.")
-        .by(NAMESPACE)
-        .on_first_use(),
+    gauge(
+        "migration_runs_copied",
+        "Runs that a migration or an export has copied.",
+    )
+    .by(NAMESPACE)
+    .on_first_use(),
     gauge(
         "migration_backlog",
         "Workflow ids and schedules that wait to be copied.",
@@ -111,13 +115,16 @@ pub(super) const METRICS: &[Metric] = &[
     .on_first_use(),
     gauge(
         "migration_blocked",
-        "1 while it fails, or has found something that cannot move.",
+        "1 while a migration or an export is failing, or has found something that it cannot copy.",
     )
     .by(NAMESPACE)
     .on_first_use(),
-    gauge("migration_paused", "1 while it makes the namespace's calls wait.")
-        .by(NAMESPACE)
-        .on_first_use(),
+    gauge(
+        "migration_paused",
+        "1 while a migration or an export makes the namespace's calls wait.",
+    )
+    .by(NAMESPACE)
+    .on_first_use(),
     gauge(
         "migration_late_writes",
         "1 for a day after a client wrote to Temporal although the cutover was done.",
@@ -145,7 +152,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("repairs_recent", "This node's repairs in the last 24 hours."),
     gauge(
         "replica_check_disputed_groups",
-        "Groups in which this node found a difference and no majority.",
+        "Groups whose replicas this node found to differ, without a majority that shows which is right.",
     ),
     counter(
         "replica_check_differences_total",
@@ -155,7 +162,7 @@ pub(super) const METRICS: &[Metric] = &[
     .zeroed(&[&["repair", "dispute"]]),
     counter(
         "replica_check_bytes_total",
-        "Size of the rows that this node had compared.",
+        "Bytes of rows that this node has compared between replicas.",
     ),
     counter(
         "replica_check_skipped_total",

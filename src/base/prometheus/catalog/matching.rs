@@ -55,7 +55,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     counter(
         "task_queue_offers_missed",
-        "Times that a broker found that it lacked a shard's tasks, and asked for them.",
+        "Times that a broker found that it was missing a shard's tasks, and asked for them.",
     ),
     counter(
         "task_queue_list_scans",
@@ -79,7 +79,7 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     counter(
         "task_undos_not_retried",
-        "Attempts to put a task back that were not retried, because too many were.",
+        "Attempts to put an undelivered task back that got no retries, because too many others were waiting.",
     ),
     counter(
         "task_claims_misrouted",
@@ -111,7 +111,7 @@ pub(super) const METRICS: &[Metric] = &[
     .by(LIMIT),
     counter(
         "concurrency_limit_recalls",
-        "Reads of waiting tasks from disk, because their fairness key has got room.",
+        "Reads of waiting tasks from disk, because their fairness key has a free permit again.",
     ),
     counter(
         "concurrency_limit_recounts",

@@ -8,7 +8,7 @@
 //! 2. Emit it with `metrics::counter!`, `gauge!` or `histogram!`, with the name as a string literal. Durations are in
 //!    seconds. On a hot path, keep the handle: it stays valid for as long as it is held.
 //! 3. Label values must come from a small, fixed set. For a `namespace` label, or any other that callers choose, emit
-//!    the metric through `telemetry::Namespace`, which limits the series and removes them with the namespace.
+//!    the metric through `prometheus::Namespace`, which limits the series and removes them with the namespace.
 //! 4. If an alert uses a counter that has labels, list their values with [`Metric::zeroed`].
 //! 5. If a gauge describes something that can go away, such as a replica, mark it [`Metric::transient`] and set it in
 //!    every round of `node::metrics`.

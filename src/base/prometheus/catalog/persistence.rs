@@ -36,7 +36,7 @@ pub(super) const METRICS: &[Metric] = &[
     .zeroed(PERSISTENCE_CALLS),
     counter(
         "persistence_errors",
-        "Those that failed, other than because leadership had moved.",
+        "Storage operations that failed for any reason except a change of leader.",
     )
     .by(OPERATION)
     .zeroed(PERSISTENCE_CALLS),
@@ -63,7 +63,7 @@ pub(super) const METRICS: &[Metric] = &[
     .on_first_use(),
     counter(
         "visibility_slow_searches",
-        "Searches of a shard that needed more than one slice.",
+        "Searches of a shard that needed more than one time slice.",
     )
     .on_first_use(),
     counter(

@@ -94,7 +94,7 @@ pub(super) const METRICS: &[Metric] = &[
     .by(CLIENT),
     counter(
         "client_errors",
-        "Those of `client_requests` that failed or were rejected.",
+        "Requests in `client_requests` that failed or were rejected.",
     )
     .by(&["error_type", "namespace", "operation", "service_name", "service_role"]),
     histogram(
@@ -137,7 +137,7 @@ pub(super) const METRICS: &[Metric] = &[
         .zeroed(&[&["invalid", "too_large"]]),
     counter(
         "batch_executions_skipped",
-        "Executions that a batch job left alone, because they had changed by their turn.",
+        "Executions that a batch job skipped, because they had changed by the time it reached them.",
     ),
     counter("http_service_requests", "Calls of the JSON API.").by(&["operation"]),
     counter(

@@ -19,13 +19,17 @@ pub(super) const METRICS: &[Metric] = &[
         "The most that has been charged to the account.",
     )
     .by(ACCOUNT),
-    counter("memory_budget_rejections", "Charges that did not fit.").by(ACCOUNT),
+    counter(
+        "memory_budget_rejections",
+        "Requests for memory that the account rejected.",
+    )
+    .by(ACCOUNT),
     counter("memory_budget_evictions", "Items that were dropped to make room.")
         .by(ACCOUNT)
         .on_first_use(),
     gauge(
         "storage_disk_bytes",
-        "Size of the state store's files. `wal_disk_bytes` has that of the log.",
+        "Size of the state store's files. `wal_disk_bytes` has the size of the Raft log.",
     ),
     gauge("storage_free_bytes", "Free space on the data directory's disk."),
     gauge(
@@ -62,11 +66,11 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     gauge(
         "storage_write_pressure",
-        "Above 0, compactions are behind and starts are slowed. At 1, all writes are.",
+        "Above 0, compactions are behind and workflow starts are slowed. At 1, all writes are slowed.",
     ),
     counter(
         "storage_starts_slowed",
-        "Starts that waited or were rejected for that reason.",
+        "Starts that waited or were rejected because compactions were behind.",
     )
     .on_first_use(),
     gauge(
@@ -75,19 +79,22 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     fractional_counter(
         "storage_write_stall_seconds_total",
-        "Time for which writes were delayed for that reason.",
+        "Seconds for which RocksDB has slowed or stopped writes.",
     ),
     counter(
         "storage_read_rows",
-        "Rows that reads looked up or passed in RocksDB, including deleted ones.",
+        "Rows that reads looked up or scanned in RocksDB, including deleted ones.",
     ),
-    counter("storage_read_bytes", "Bytes that those reads returned."),
+    counter("storage_read_bytes", "Bytes that reads from RocksDB returned."),
     gauge("storage_block_cache_bytes", "Size of RocksDB's block cache."),
     counter(
         "storage_block_cache_hits",
-        "Lookups that found their block in that cache.",
+        "Lookups that found their block in RocksDB's block cache.",
     ),
-    counter("storage_block_cache_misses", "Lookups that did not."),
+    counter(
+        "storage_block_cache_misses",
+        "Lookups that did not find their block in RocksDB's block cache.",
+    ),
     histogram(
         "wal_fsync_latency",
         FineSeconds,
@@ -122,13 +129,13 @@ pub(super) const METRICS: &[Metric] = &[
         .zeroed(&[&["age", "idle", "shutdown", "unready"]]),
     counter(
         "listener_accept_errors",
-        "Failed accepts, mostly for lack of file descriptors.",
+        "Connections that could not be accepted, usually because file descriptors ran out.",
     )
     .by(&["port"])
     .on_first_use(),
     counter(
         "service_connections_refused",
-        "Connections that were refused for lack of memory.",
+        "Connections that were refused because the node was short of memory.",
     ),
     counter(
         "metric_label_overflows",

@@ -74,7 +74,7 @@ pub(super) const METRICS: &[Metric] = &[
         .zeroed(&[&["credential", "sso"], &["ok", "denied", "rate_limited", "unavailable"]]),
     counter(
         "audit_calls_refused",
-        "Calls, terminations and deletions that were refused for lack of an audit record.",
+        "Calls, terminations and deletions that were refused because their audit record could not be written.",
     )
     .by(&["reason"])
     .zeroed(&[&["rate_limited", "write_failed"]]),

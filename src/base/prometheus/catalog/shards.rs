@@ -48,17 +48,23 @@ pub(super) const METRICS: &[Metric] = &[
         "Bytes that a namespace stores. Every node reports the total.",
     )
     .by(&["namespace"]),
-    gauge("namespace_stored_bytes_quota", "Its quota, if it has one.")
-        .by(&["namespace"])
-        .on_first_use(),
+    gauge(
+        "namespace_stored_bytes_quota",
+        "The quota on the bytes that a namespace stores, if it has one.",
+    )
+    .by(&["namespace"])
+    .on_first_use(),
     gauge(
         "namespace_open_workflows",
         "Open workflows of a namespace. Every node reports the total.",
     )
     .by(&["namespace"]),
-    gauge("namespace_open_workflows_quota", "Their quota, if there is one.")
-        .by(&["namespace"])
-        .on_first_use(),
+    gauge(
+        "namespace_open_workflows_quota",
+        "The quota on a namespace's open workflows, if it has one.",
+    )
+    .by(&["namespace"])
+    .on_first_use(),
     counter(
         "quota_rejections",
         "State transitions that were rejected because of a quota or full disks.",

@@ -2,7 +2,7 @@
 
 use bristlecone_backup::{PointRef, format_time};
 use bristlecone_engine::metadata::META_GROUP;
-use bristlecone_node::recovery::{Corrections, Finding, GroupReport, Problem, Report};
+use bristlecone_node::recovery::survivors::{Corrections, Finding, GroupReport, Problem, Report};
 use bristlecone_storage::state::keys::Slot;
 
 use super::Args;
@@ -157,7 +157,8 @@ fn ranges(slots: &[Slot]) -> String {
 }
 
 fn corrections(corrections: &Corrections) -> Vec<String> {
-    let describe = |name| format!("The metadata lacks a namespace that has workflows. It is recovered as {name}.");
+    let describe =
+        |name| format!("A namespace has workflows, but is missing from the metadata. It is recovered as {name}.");
     let mut parts: Vec<String> = corrections.namespaces.iter().map(describe).collect();
     if corrections.workflows.is_empty() {
         parts.push("No mismatch between workflows was found.".to_string());
@@ -201,16 +202,19 @@ fn advice(args: &Args, report: &Report) -> Vec<String> {
         return Vec::new();
     }
     let wait = "If a missing node can come back with its disk, wait for it instead: nothing is lost that way.";
-    let backup = report.backup.as_ref().filter(|_| args.from.is_none()).map(|backup| {
-        format!(
-            "Recommended: add the backups, which reach at least {}. They supply only what these disks lack, whereas \
-             restoring them would discard every later write:\n  {} --from {}",
+    let mut advice = vec![wait.to_string()];
+    if args.from.is_none()
+        && let Some(backup) = &report.backup
+    {
+        advice.push(format!(
+            "Recommended: add the backups, which reach at least {}. They only fill in what is missing from \
+             these disks, whereas restoring them would discard every later write:\n  {} --from {}",
             format_time(backup.time),
             command(args),
             quoted(&backup.uri)
-        )
-    });
-    [Some(wait.to_string()), backup].into_iter().flatten().collect()
+        ));
+    }
+    advice
 }
 
 /// Returns the command of a dry run with the same sources.

@@ -1,7 +1,7 @@
-//! `bristlecone workflow restore --from-archive`.
+//! `bristlecone workflow restore --from-archive`: finds the selected runs in an archive, and restores them.
 
 use anyhow::ensure;
-use bristlecone_migrate::restore::{Observer, Origin};
+use bristlecone_workflow_restore::{Observer, Origin};
 
 use super::Args;
 use crate::archive::source::{RUNS_MAX, Source};

@@ -1,14 +1,15 @@
-//! `bristlecone workflow restore --from-backup`.
+//! `bristlecone workflow restore --from-backup`: downloads the needed shards of a restore point, and restores the
+//! selected runs and schedules from them.
 
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use bristlecone_backup::{PointRef, PointSelector, Repository, format_time};
 use bristlecone_engine::metadata::{META_GROUP, MetaView};
-use bristlecone_migrate::restore::{Observer, Origin, Selection};
 use bristlecone_objects::BlobUri;
 use bristlecone_proto::EntityKind;
 use bristlecone_runtime::{Clock, SystemClock};
+use bristlecone_workflow_restore::{Observer, Origin, Selection};
 
 use super::Args;
 use crate::backup::{Download, Source, byte_progress, point_or_newest};
@@ -56,7 +57,8 @@ async fn restore(args: &Args, repository: &Repository, point: &PointRef, observe
     let namespace = &entry.with_context(missing)?.record;
     ensure!(
         !namespace.migration_phase().is_remote(),
-        "at the restore point, Temporal owned namespace {name}"
+        "at the restore point, Temporal owned namespace {name}, so the backup's copy may be outdated; choose another \
+         time with --at"
     );
 
     let selection = args.selection();

@@ -1,10 +1,10 @@
-//! `bristlecone workflow restore --from-history`.
+//! `bristlecone workflow restore --from-history`: restores runs from JSON history files.
 
 use std::cmp::Reverse;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use bristlecone_migrate::restore::{JsonRun, Observer, Origin};
+use bristlecone_workflow_restore::{JsonRun, Observer, Origin};
 
 use super::Args;
 
@@ -24,7 +24,7 @@ pub(super) async fn run(args: &Args, observer: Observer<'_>) -> anyhow::Result<(
         let run = read(path)?;
         // A history does not name its own namespace. A copy that kept these references would act on the originals.
         if args.destination.source_namespace.is_none()
-            && let Some(other) = run.family_namespaces().find(|it| *it != name)
+            && let Some(other) = run.family_namespaces().find(|namespace| *namespace != name)
         {
             bail!(
                 "{}: its parent or a child is in namespace {other:?}; pass --source-namespace with the namespace that \

@@ -9,10 +9,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_migrate::restore::{self, Observer, Origin, Restorer};
 use bristlecone_node::SystemEntropy;
 use bristlecone_objects::BlobUri;
 use bristlecone_runtime::UnixNanos;
+use bristlecone_workflow_restore::{self as restore, Observer, Origin, Restorer};
 use clap::ArgGroup;
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -34,8 +34,8 @@ const NOT_ARCHIVE: [&str; 2] = ["from_backup", "from_history"];
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("source").required(true)), group(ArgGroup::new("selection").multiple(true)))]
 pub(crate) struct Args {
-    /// Restore from the backups at this URI, as of a restore point. Open runs continue from that point, so they repeat
-    /// their later work.
+    /// Restore from the backups at this URI. Open runs continue from the restore point, so any work that they did after
+    /// that point runs again.
     #[arg(long, value_name = "URI", group = "source", requires = "selection")]
     from_backup: Option<BlobUri>,
     /// Restore closed runs from the archive at this URI. Their retention period starts again.
@@ -45,11 +45,11 @@ pub(crate) struct Args {
     /// pending activities of an open run start again.
     #[arg(long, value_name = "FILE", num_args = 1.., group = "source")]
     from_history: Vec<PathBuf>,
-    /// Restore all runs of this workflow, without its children. May be repeated. With one history file, it replaces
-    /// the workflow id in the history.
+    /// Restore all runs of this workflow, but not its children. May be repeated. With a single history file, this
+    /// overrides the workflow id in the file.
     #[arg(long, short, value_name = "ID", group = "selection")]
     workflow_id: Vec<String>,
-    /// Restore only this run of the workflow. With one history file, it replaces the run id in the history.
+    /// Restore only this run of the workflow. With a single history file, this overrides the run id in the file.
     #[arg(long, short, value_name = "ID", conflicts_with_all = ["schedule_id", "all", "query"])]
     run_id: Option<String>,
     #[command(flatten)]
@@ -79,7 +79,7 @@ pub(crate) struct Args {
     /// Where to unpack the needed shards. With --all, that is every shard [default: the system's temporary directory].
     #[arg(long, value_name = "DIR", conflicts_with_all = NOT_BACKUP, help_heading = BACKUP)]
     temp_dir: Option<PathBuf>,
-    /// Restore the runs that match this visibility query. An empty query matches all but batch jobs.
+    /// Restore the runs that match this visibility query. An empty query matches all runs except batch jobs.
     #[arg(
         long,
         short,
@@ -101,7 +101,7 @@ pub(crate) struct Args {
 /// Where to restore to.
 #[derive(Debug, clap::Args)]
 struct Destination {
-    /// The namespace that the runs come from, if it is not the one to restore into.
+    /// The namespace that the runs come from, if it differs from --namespace.
     #[arg(long, value_name = "NAME")]
     source_namespace: Option<String>,
     /// Restore an open run even if a child that it waits for does not exist, or has been terminated. The run then sees

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::{Brokers, IDLE_RETENTION, Queue, config_of};
 
-/// Most queues that one eviction removes. An eviction scans all queues, so it must be rare.
+/// Most queues that each eviction removes. An eviction scans all queues, so it must be rare.
 const EVICTION_BATCH: usize = 2_048;
 /// Pause before a namespace is scanned again after an eviction that found less than a full batch.
 const EVICTION_PAUSE: Duration = Duration::from_millis(250);
@@ -45,7 +45,7 @@ pub(super) struct Capacity {
 struct Usage {
     queues: usize,
     evict_after: Option<Instant>,
-    /// When one of its queues was last removed for lack of memory.
+    /// When one of its queues was last removed to free memory.
     displaced_at: Option<Instant>,
 }
 
@@ -71,7 +71,7 @@ impl Capacity {
         self.overflowed = Some(now);
     }
 
-    /// Records that an offer was dropped for lack of capacity.
+    /// Records that an offer was dropped because the broker had reached its limit.
     pub fn drop_offer(&mut self, now: Instant) {
         self.overflowed = Some(now);
         counter!("task_queue_offers_not_held").increment(1);
@@ -176,7 +176,7 @@ impl Brokers {
             && key.kind() != TaskKind::StartQueue
     }
 
-    /// Removes a queue for lack of memory.
+    /// Removes a queue to free memory.
     pub(super) fn displace(&mut self, key: &QueueKey, now: Instant) {
         if let Some(usage) = self.capacity.namespaces.get_mut(&key.namespace_id) {
             usage.displaced_at = Some(now);
@@ -184,7 +184,7 @@ impl Brokers {
         self.remove(key);
     }
 
-    /// Returns when a queue of the namespace was last removed for lack of memory, together with its pollers.
+    /// Returns when a queue of the namespace was last removed to free memory, together with its pollers.
     pub fn displaced_at(&self, namespace_id: &str) -> Option<Instant> {
         self.capacity.namespaces.get(namespace_id)?.displaced_at
     }

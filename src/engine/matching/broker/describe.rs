@@ -1,8 +1,9 @@
 //! Describes a task queue: its pollers, its backlog, and its add and dispatch rates.
 //!
 //! # Contract
-//! A version's statistics are those of the tasks that go to it. Nexus tasks are reported without their target. A
-//! version gets its percentage of those, rounded up so that one with work never appears idle.
+//! The statistics of a deployment version cover the tasks that are routed to that version. Nexus tasks are reported to
+//! the broker without a target version, so each version is assigned its routing percentage of them. The share is
+//! rounded up, so that a version with work never appears idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -69,7 +70,11 @@ impl Brokers {
                 return None;
             }
             // As in `waiting`, the reports are out of date if the broker holds no tasks.
-            let levels = || queue.reported().map(|(_, level)| level).filter(|_| queue.has_tasks());
+            if !queue.has_tasks() {
+                return Some((key.clone(), 0, Duration::ZERO));
+            }
+
+            let levels = || queue.reported().map(|(_, level)| level);
             let oldest = levels()
                 .map(|level| level.oldest)
                 .filter(|oldest| *oldest != 0)
@@ -205,7 +210,7 @@ impl Queue {
             .filter(|((_, priority), _)| counts(*priority) && self.has_tasks())
         {
             let (count, age) = levels.entry(level).or_default();
-            *count = *count + backlog.count;
+            *count += backlog.count;
             *age = wall.saturating_sub(backlog.oldest).max(*age);
         }
         let mut count = 0;

@@ -1,9 +1,10 @@
-//! Compares the tasks that a broker holds with a shard's digest of the tasks that it has on offer.
+//! Detects lost offers. Each shard periodically sends a *digest*, with one fingerprint for each task that it has
+//! offered, and the broker compares the digest with the tasks that it holds.
 //!
 //! # Contract
-//! A digest has one fingerprint for each task. It follows the shard's earlier offers on the same connection, so a
-//! listed task that the broker lacks was lost or dropped. A held task that is not listed is gone, or will be offered
-//! again. A mistake in either direction costs only time, because the next digest corrects it.
+//! A digest arrives after the shard's earlier offers, on the same connection. So if the digest lists a task that the
+//! broker does not hold, the offer was lost or dropped. If the broker holds a task that is not listed, the task is gone
+//! or will be offered again. A mistake in either direction costs only time, because the next digest corrects it.
 
 use std::collections::BTreeSet;
 

@@ -16,7 +16,8 @@ use std::time::Duration;
 use bristlecone_proto::node::{OfferedTask, Throttle};
 use tokio::time::Instant;
 
-use super::{Queue, Throughput, UNPINNED, pool};
+use super::describe::UNPINNED;
+use super::{Queue, Throughput, pool};
 use crate::matching::limiter::Limiter;
 use crate::matching::scaling::{BACKLOG_AGE_MIN, Demand, Meter};
 

@@ -1,4 +1,5 @@
-//! The brokers' limiters, one for each limited queue that is assigned to this node. See `matching::limiter`.
+//! Applies concurrency limits to the brokers' queues. Each limited queue on this node has a *limiter*, which counts its
+//! running tasks and decides whether another may start. `matching::limiter` describes the protocol.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -118,16 +119,21 @@ impl Brokers {
 
     /// Applies a shard's report. Returns the new matches, and whether the limiter has a count request to send.
     pub fn on_permit_report(&self, mut report: PermitReport, now: Instant) -> (Vec<Match>, bool) {
-        let key = report.queue.take().unwrap_or_default();
+        let Some(key) = report.queue.take() else {
+            return (Vec::new(), false);
+        };
+
         // A key is counted for its shard and for the queue.
         self.share
             .lock()
             .grow((2 * report.running.len() + report.spilled.len()) * COUNT_BYTES);
+
         // The queue stays locked until the limiter knows of the dropped tasks, or later ones could overtake them.
         let mut queue = self.lock(&key);
         if let Some(queue) = &mut queue {
             queue.drop_spilled(&report);
         }
+
         let Some(mut limiter) = self.limiters.lock(&key) else {
             return (Vec::new(), false);
         };

@@ -16,7 +16,11 @@ impl Brokers {
     /// Adds the pollers of the queues that workers share.
     pub fn list_pollers(&self, listing: &mut Listing, wall: UnixNanos) {
         for (key, queue) in &self.queues {
-            let Some(queue) = listing.admits(key).then(|| queue.lock()).filter(|it| !it.is_private) else {
+            let Some(queue) = listing
+                .admits(key)
+                .then(|| queue.lock())
+                .filter(|queue| !queue.is_private)
+            else {
                 continue;
             };
             let mut versions: BTreeMap<&str, QueueLoad> = BTreeMap::new();

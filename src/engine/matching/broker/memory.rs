@@ -5,11 +5,12 @@
 //! evicted. A queue with a waiting poll or a claim in flight is not evicted, but keeps only its most
 //! urgent tasks. In both cases, its next poll makes the broker request the dropped tasks from the shards again.
 //!
-//! For a while after a namespace has lost queues in this way, an offer without new tasks brings none of them back.
-//! Shards confirm all their offers, so queues that do not fit would otherwise evict each other all the time.
+//! For a while after an eviction, an offer without new tasks does not recreate any queue of that namespace. Shards
+//! periodically confirm all their offers, so queues that do not fit would otherwise keep evicting each other.
 //!
-//! The limiter of a concurrency limit is never evicted. It counts toward its queue, so its own namespace makes room.
-//! Limiters displace at most half of the account, because their queues could not be served otherwise.
+//! The limiter of a concurrency limit is never evicted. Its memory is charged to its queue, so other queues of the same
+//! namespace are evicted instead. Limiters are charged at most half of the account, because otherwise no memory would
+//! be left for the tasks of their queues.
 //!
 //! Waiting polls are not counted here, because they are charged on the node that their worker called.
 

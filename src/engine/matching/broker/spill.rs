@@ -1,4 +1,5 @@
-//! Chooses the flows that crowded shards should spill, and drops their tasks afterwards. See `matching::spilled`.
+//! Chooses which waiting tasks a shard should drop from its memory (*spill*) because their fairness key is at its
+//! concurrency limit. Once the shard has spilled them, the broker drops them too. See `matching::spilled`.
 
 use bristlecone_proto::node::{FlowKey, PermitReport, QueueKey, SpillRequest};
 use tokio::time::Instant;
@@ -47,8 +48,8 @@ impl Queue {
         let spilled = report
             .spilled
             .iter()
-            .filter(|it| it.tasks.is_some())
-            .filter_map(|it| it.flow.as_ref());
+            .filter(|spilled| spilled.tasks.is_some())
+            .filter_map(|spilled| spilled.flow.as_ref());
         for FlowKey {
             fairness_key,
             key_version,

@@ -1,9 +1,9 @@
 //! Drops the offers and backlog reports that a shard made before it was split.
 //!
 //! # Contract
-//! Shards never merge, so of two ranges of slots that overlap, the smaller one is newer. Brokers therefore need no
-//! shard map. After a split, both halves begin an epoch and offer all their tasks. The first of these offers drops what
-//! the parent had offered, so no task is counted twice.
+//! Shards never merge, so if the slot ranges of two offers overlap, the smaller range is the newer. Brokers therefore
+//! need no shard map to detect a split. After a split, both new shards offer all their tasks again. When the first of
+//! these offers arrives, the broker drops what the parent shard had offered, so no task is counted twice.
 
 use std::ops::Range;
 

@@ -1,8 +1,10 @@
-//! Matches the runs in a namespace's start queue with permits. No poll is involved.
+//! Decides which run in a namespace's start queue may begin next. These runs wait for a permit of a workflow limit,
+//! rather than for a worker's poll.
 //!
 //! # Contract
-//! Each lane has a pool, within which priorities and fairness keys work as in a task queue. Among the lanes, the one
-//! with the most urgent run that may begin goes first. If the namespace has no limit any more, all runs are dequeued.
+//! Runs are grouped into *lanes* by their workflow type and their number of ancestors. Within a lane, priorities and
+//! fairness keys work as in a task queue. Across lanes, the most urgent run that its limits allow goes first. If the
+//! namespace no longer has any limit, all runs are dequeued.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -76,7 +78,8 @@ impl Queue {
     fn next_lane(&self, limiter: Option<&Limiter>) -> Option<String> {
         let first = self.pools.iter().filter_map(|(version, pool)| {
             let lane = Lane::parse(version);
-            if limiter.is_some_and(|it| !it.is_covered() || it.holders().is_full(it.limit(), lane)) {
+            if limiter.is_some_and(|limiter| !limiter.is_covered() || limiter.holders().is_full(limiter.limit(), lane))
+            {
                 return None;
             }
             let (_, order) = min_admitted(

@@ -1,6 +1,7 @@
 //! Tests of match order, failed claims, rate limits, hints and capacity limits.
 
 use bristlecone_proto::node::{VersionBacklog, VersionFilter};
+use bristlecone_proto::temporal::api::enums::v1::RateLimitSource;
 use bristlecone_proto::temporal::api::taskqueue::v1::RateLimit;
 use bristlecone_proto::time::timestamp;
 
@@ -66,7 +67,8 @@ pub(super) fn offer(tasks: Vec<OfferedTask>) -> Offer {
     let mut backlog = BTreeMap::<u32, LevelBacklog>::new();
     for task in &tasks {
         let level = backlog.entry(task.priority).or_default();
-        (level.count, level.added) = (level.count + 1, level.added + 1);
+        level.count += 1;
+        level.added += 1;
     }
     Offer {
         queue: Some(key()),
@@ -227,7 +229,7 @@ fn holds_two_priorities_of_all_shards_and_then_drops_the_least_urgent_tasks() {
         queue.pools[""]
             .tasks
             .values()
-            .filter(|it| it.task.priority == priority)
+            .filter(|matched| matched.task.priority == priority)
             .count()
     };
     assert_eq!([1, 3, 5].map(held), [512, shards * 512, (shards - 1) * 512]);
@@ -466,7 +468,7 @@ fn withdrawals(brokers: &mut Brokers, start: Instant) -> Vec<(u128, usize)> {
 }
 
 #[test]
-fn a_sticky_burst_is_not_reported_and_no_poll_is_withdrawn() {
+fn a_sticky_burst_is_not_reported_and_no_poll_declines_queues() {
     let mut brokers = Brokers::default();
     let now = Instant::now();
     assert_eq!(drain(&mut brokers, true, 200, now, Duration::ZERO), [0, 0, 0]);

@@ -1,4 +1,5 @@
-//! Withdraws offers and polls: of tasks that have lost their callers, and in the graceful stop of a node.
+//! Removes work from the brokers before it is matched: withdraws the polls of a node that is stopping, and cancels the
+//! offers of Nexus tasks whose callers have stopped waiting.
 
 use bristlecone_proto::node::Offer;
 
@@ -6,7 +7,7 @@ use super::{Brokers, TaskOrder};
 
 impl Brokers {
     /// Drops the tasks of an earlier offer.
-    pub fn withdraw_offer(&self, offer: &Offer) {
+    pub fn cancel_offer(&self, offer: &Offer) {
         let Some(mut queue) = offer.queue.as_ref().and_then(|key| self.lock(key)) else {
             return;
         };

@@ -1,8 +1,10 @@
-//! The workflow limits of a namespace. They share one record, the concurrency limit of its start queue.
+//! Decides changes to a namespace's limits on running workflows. All of these limits are stored in one record, as the
+//! concurrency limit of the namespace's start queue.
 //!
 //! # Contract
-//! A limit that applies to more runs than before is *counting* until a job has visited the open runs. The record then
-//! gets a new generation, so that its broker has the shards report their permits again before it dequeues a run.
+//! When a limit is added or extended to more runs, the runs that are already open hold no permits for it yet. The limit
+//! is marked as *counting* until a background job has visited those runs. The record then gets a new generation, which
+//! makes the broker ask the shards for their permit counts again before it lets another run begin.
 
 use bristlecone_machine::start_queue;
 use bristlecone_proto::entity::Rejection;

@@ -1,8 +1,8 @@
 //! A working copy of one deployment, from which the rows of a change are derived.
 //!
 //! # Contract
-//! Only what differs from the view is written. The size limits apply only to changes that add something, so routing
-//! can always be changed between existing versions, and everything can be deleted.
+//! Only the records that differ from the current metadata are written. The size limits apply only to changes that add
+//! something, so a user at the limit can still route between existing versions, and can delete anything.
 
 use std::collections::BTreeMap;
 
@@ -160,11 +160,11 @@ impl<'a> Draft<'a> {
                 write_version(rows, namespace_id, deployment_name, build_id, version.as_ref());
             }
         }
-        let updated = self
-            .versions
-            .get(build_id)
-            .filter(|_| matches!(kind, Some(Kind::UpdateMetadata(_))));
-        let metadata = updated.and_then(|version| version.as_ref()?.info.metadata.clone());
+
+        let metadata = match (kind, self.versions.get(build_id)) {
+            (Some(Kind::UpdateMetadata(_)), Some(Some(version))) => version.info.metadata.clone(),
+            _ => None,
+        };
         Ok(DeploymentChanged {
             before,
             after: self.deployment,
@@ -177,11 +177,10 @@ impl<'a> Draft<'a> {
             self.change.kind,
             Some(Kind::RegisterQueue(_) | Kind::UpdateMetadata(_) | Kind::UpdateCompute(_) | Kind::Import(_))
         );
-        let mut added = self
-            .deployment
-            .as_ref()
-            .filter(|_| self.stored.is_none())
-            .map_or(0, weigh);
+        let mut added = match &self.deployment {
+            Some(created) if self.stored.is_none() => weigh(created),
+            _ => 0,
+        };
         let mut freed = 0;
         for (build_id, version) in &self.versions {
             let stored = self.stored_version(build_id);
@@ -196,8 +195,8 @@ impl<'a> Draft<'a> {
                      of memory; the limit is {VERSION_BYTES_MAX}"
                 )));
             }
-            added = added + after;
-            freed = freed + before;
+            added += after;
+            freed += before;
         }
         if added <= freed {
             return Ok(());

@@ -1,8 +1,9 @@
 //! The deployments in a metadata view, and the index from task queues to their routing.
 //!
 //! # Contract
-//! Views share everything that a change does not touch. Applying a row copies the maps on its path, and derives the
-//! routing again only for the queues that the row can affect. Lookups do not allocate.
+//! The maps are copy-on-write, so successive views share everything that a change does not touch. Applying a row copies
+//! only the maps that contain it, and recomputes the routing only for the queues that it can affect. Lookups do not
+//! allocate.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use bristlecone_base::memory::weigh;
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::temporal::api::deployment::v1::worker_deployment_version_info::VersionTaskQueueInfo;
 use bristlecone_proto::temporal::api::deployment::v1::{WorkerDeploymentVersion, WorkerDeploymentVersionInfo};
-use bristlecone_proto::{Message, record};
+use bristlecone_proto::{Message, Required, record};
 
 use super::routing::QueueRouting;
 use crate::metadata::MetaView;
@@ -279,18 +280,19 @@ impl Deployments {
         build_id: &str,
         row: Option<&[u8]>,
     ) -> anyhow::Result<()> {
-        let entry = row
-            .map(record::DeploymentVersion::decode)
-            .transpose()?
-            .map(|record| VersionEntry {
+        let entry = match row.map(record::DeploymentVersion::decode).transpose()? {
+            None => None,
+            Some(record) => Some(VersionEntry {
                 version: WorkerDeploymentVersion {
                     deployment_name: name.into(),
                     build_id: build_id.into(),
                 },
-                info: record.info.unwrap_or_default(),
+                info: record.info.required("DeploymentVersion.info")?,
                 create_request_id: record.create_request_id,
                 compute_request_id: record.compute_request_id,
-            });
+            }),
+        };
+
         let all = Arc::make_mut(&mut self.0)
             .get_mut(namespace_id)
             .context("a deployment version has no deployment")?;

@@ -1,12 +1,12 @@
 //! Worker deployments: their rows, the routing that follows from them, and the rules for changing them.
 //!
 //! # Contract
-//! A deployment and each of its versions is one row. A change to several of them is one entry, so a version's status
+//! Each deployment and each version has its own row. A change to several rows is one Raft entry, so a version's status
 //! always agrees with its deployment's routing. The rules and messages are those of Temporal 1.31
 //! (`service/worker/workerdeployment`).
 //!
-//! Pollers and backlogs are known only to brokers. The caller looks them up first and sends its findings with the
-//! change, so that every rule is still checked here, in one order.
+//! Some rules depend on pollers and backlogs, which only brokers know. The caller looks them up first and sends the
+//! results with the change, so that all rules are checked here, in a fixed order.
 
 pub mod compute;
 mod draft;
@@ -145,10 +145,10 @@ fn import(draft: &mut Draft<'_>, imported: &Imported) -> Result<(), Rejection> {
     let phase = draft
         .view
         .namespace_by_id(namespace_id)
-        .map(|it| it.record.migration_phase());
+        .map(|entry| entry.record.migration_phase());
     if !phase.is_some_and(|phase| phase.is_importing() || phase == Phase::Restoring) {
         return Err(reply::failed_precondition(
-            "the namespace is not being copied or restored",
+            "cannot import a worker deployment: the namespace is not being copied or restored",
         ));
     }
     if !build_id.is_empty() {

@@ -1,8 +1,8 @@
 //! Changes a deployment's current version, its ramp and its manager.
 //!
 //! # Contract
-//! A request that repeats the last modifier's change succeeds before its conflict token is checked, which makes retries
-//! idempotent. The revision grows only when the routing changes.
+//! If the identity that made the last change repeats it, the request succeeds without a check of its conflict token.
+//! This makes retries idempotent. The revision number increases only when the routing changes.
 
 use bristlecone_machine::versioning;
 use bristlecone_proto::entity::Rejection;
@@ -78,7 +78,7 @@ pub(super) fn set_ramping(draft: &mut Draft<'_>, route: &Route) -> Result<(), Re
     record_modifier(draft)
 }
 
-/// Sets or clears the manager. Any identity may do that, so a deployment cannot be locked for good.
+/// Sets or clears the manager. Any identity may do that, so a deployment cannot be locked permanently.
 pub(super) fn set_manager(draft: &mut Draft<'_>, manager: &str) -> Result<(), Rejection> {
     if draft.existing()?.manager_identity == manager && is_last_modifier(draft) {
         return Ok(());
@@ -153,7 +153,8 @@ fn admit_target(draft: &mut Draft<'_>, route: &Route) -> Result<(), Rejection> {
     }
 }
 
-/// Rejects a target that lacks task queues in which the current version has work. `role` is what it would become.
+/// Rejects a target version that is missing task queues in which the current version has work. `role` says whether the
+/// target would become the current or the ramping version.
 fn check_queues(draft: &Draft<'_>, route: &Route, before: &RoutingConfig, role: &str) -> Result<(), Rejection> {
     let (Some(check), Some(current), Some(target)) =
         (&route.queue_check, &before.current_deployment_version, target(draft))

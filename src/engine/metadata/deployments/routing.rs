@@ -1,9 +1,9 @@
-//! Derives the versions that receive a task queue's tasks from the deployments that the queue belongs to.
+//! Computes which deployment versions receive a task queue's tasks.
 //!
 //! # Contract
-//! A deployment's current or ramping version applies to a queue only if its workers have polled that queue. If those of
-//! several deployments apply, the one that was set last wins, which is how a queue moves between deployments. The
-//! current and the ramping version are chosen independently.
+//! A deployment's current or ramping version applies to a queue only if the version's workers have polled that queue.
+//! If versions of several deployments apply, the most recently set version wins. This is how a queue moves between
+//! deployments. The current and the ramping version are chosen independently.
 
 use bristlecone_machine::versioning::{Route, Target, version_or_empty};
 use bristlecone_proto::node::TaskKind;
@@ -73,7 +73,11 @@ impl QueueRouting {
             let version = config.ramping_deployment_version.as_ref();
             // A ramp to unversioned workers applies to the queues of the current version.
             let is_ramping = config.ramping_version_percentage > 0.0;
-            let source = version.or(config.current_deployment_version.as_ref().filter(|_| is_ramping));
+            let source = if is_ramping {
+                version.or(config.current_deployment_version.as_ref())
+            } else {
+                version
+            };
             let applies = source.map_or(!is_ramping, |source| entry.has_queue(&source.build_id, kind, queue));
             applies.then_some((
                 version.is_some(),

@@ -115,7 +115,8 @@ impl Meta {
             .queue_routing(NAMESPACE_ID, TaskKind::Query, queue)
             .cloned()
             .unwrap_or_default();
-        let name = |version: Option<WorkerDeploymentVersion>| version.map_or_else(|| "-".into(), |it| it.build_id);
+        let name =
+            |version: Option<WorkerDeploymentVersion>| version.map_or_else(|| "-".into(), |version| version.build_id);
         format!(
             "{} {} {}",
             name(routing.current),

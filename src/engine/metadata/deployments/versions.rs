@@ -36,10 +36,10 @@ impl VersionEntry {
 
     /// Returns when the version began to drain, if it is draining.
     pub fn draining_since(&self) -> Option<Timestamp> {
-        self.info
-            .drainage_info
-            .filter(|_| self.info.status() == Status::Draining)?
-            .last_changed_time
+        if self.info.status() != Status::Draining {
+            return None;
+        }
+        self.info.drainage_info?.last_changed_time
     }
 }
 

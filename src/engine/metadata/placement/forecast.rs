@@ -1,4 +1,5 @@
-//! The dry run: plans round after round on a copy of the metadata, as if every step succeeded at once.
+//! Predicts what placement will do, for a dry run of a rebalance. It plans one round after another on a copy of the
+//! metadata, as if every step succeeded immediately.
 
 use std::time::Duration;
 
@@ -116,7 +117,7 @@ fn in_largest_unit(time: Duration) -> String {
     }
 }
 
-/// A cluster in which every step succeeds at once.
+/// A simulated cluster in which every step succeeds immediately.
 pub(super) struct Rehearsal {
     pub view: MetaView,
     pub observed: Observed,
@@ -245,7 +246,8 @@ impl Rehearsal {
                 actual.leader = shard.preferred_leader;
             }
             if let Some(split) = split {
-                (actual.data_bytes, actual.load) = (bytes / 2, actual.load / 2.0);
+                actual.data_bytes = bytes / 2;
+                actual.load /= 2.0;
                 let half = actual.clone();
                 self.observed.shards.insert(split.child_group_id, half);
             }

@@ -1,5 +1,5 @@
-//! Chooses the preferred leader of each shard: in the preferred region if it has a voter there, and otherwise so that
-//! the nodes lead equal numbers of slots.
+//! Chooses the preferred leader of each shard. A voter in the preferred region comes first. Apart from that, leaders
+//! are chosen so that all nodes lead about the same number of slots.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -69,8 +69,10 @@ pub fn meta_voters(
     chosen.into_iter().collect()
 }
 
-/// Returns the one of the `able` voters that should lead the meta group instead of `leader`, if there is one.
+/// Returns a voter from `able` that should lead the meta group instead of `leader`, if there is any.
 pub fn meta_leader(view: &MetaView, leader: u64, mut able: impl Iterator<Item = u64>) -> Option<u64> {
+    if is_home(view, leader) || is_frozen(view) {
+        return None;
+    }
     able.find(|node| is_home(view, *node))
-        .filter(|_| !is_home(view, leader) && !is_frozen(view))
 }

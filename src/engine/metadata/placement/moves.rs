@@ -1,9 +1,9 @@
-//! Chooses the moves of replicas.
+//! Chooses which shard replicas move to which nodes, and validates the moves that an operator requests.
 //!
 //! # Contract
-//! `Plan::needed_move` says which replicas must move, and `Plan::improving_move` which others should. Both rank the
-//! targets by the spread of the voters, then free disk, then slots, then load. Only a needed move may worsen the
-//! spread, and only if no better node can take the replica.
+//! `Plan::needed_move` finds the replicas that must move, and `Plan::improving_move` finds optional moves. Both rank
+//! the target nodes by how well the voters would be spread over regions and zones, then by free disk space, number of
+//! slots, and load. Only a needed move may worsen the spread, and only if no better node can take the replica.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet};
@@ -211,9 +211,12 @@ impl<'a> Plan<'a> {
 
     /// Returns the form in which a move continues, or the reason to abandon it.
     fn continued(&self, shard: &Shard, actual: &ObservedShard, current: Move) -> Result<Move, &'static str> {
-        let (Move { source, target }, Observed { live, expected, .. }) = (current, self.observed);
+        let Move { source, target } = current;
+        let Observed { live, expected, .. } = self.observed;
         if target == 0 {
-            let is_wrong_voter = shard.replicas.len() > self.factor() && !self.can_spare(shard, actual, source);
+            let is_wrong_voter = shard.replicas.len() > self.factor()
+                && !self.can_spare(shard, actual, source)
+                && !planted!(NeededVoterDropped);
             return if self.is_surplus(shard, source) && !is_wrong_voter {
                 Ok(current)
             } else {
@@ -237,7 +240,8 @@ impl<'a> Plan<'a> {
         if actual.is_stuck && actual.unreachable.contains(&target) && live.iter().any(is_alternative) {
             return Err("target_unreachable");
         }
-        // If a voter has been lost since, or is leaving, the copy in progress replaces that one.
+        // If a voter has been lost or has begun to leave since the move was planned, the new replica replaces that
+        // voter instead.
         if shard.replicas.len() < self.factor() {
             return Ok(Move { source: 0, target });
         }
@@ -312,7 +316,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Returns whether a replica must leave a node for lack of space. Its size does not matter, because it cannot grow.
+    /// Returns whether a replica must leave a node that is out of disk space. Its size does not matter, because it
+    /// cannot grow there.
     fn needs_rescue(&self, node: u64, actual: &ObservedShard) -> bool {
         let is_small = self.disk(node).is_some_and(|(_, size)| actual.data_bytes < size / 100);
         self.is_full(node) && !(is_small && planted!(SmallReplicasKept))
@@ -435,7 +440,7 @@ impl<'a> Plan<'a> {
         source: Option<u64>,
         is_eligible: &dyn Fn(u64) -> bool,
     ) -> Option<u64> {
-        // A shard that lacks a voter does not wait for a restart.
+        // A shard that is missing a voter does not wait for a restart.
         let is_urgent = shard.replicas.len() < self.factor() || source.is_some_and(|node| !self.is_live(node));
         let nodes = self.observed.live.union(&self.observed.expected).copied();
         let candidates = nodes.filter(|node| {

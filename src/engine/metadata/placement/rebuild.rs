@@ -1,8 +1,11 @@
 //! Decides when a silent member is *lost*, so that its replicas are rebuilt on other nodes.
 //!
 //! # Contract
-//! A lost member remains a member. If it returns, it deletes the replicas that were rebuilt, and gets new ones. No
-//! member is lost during a larger outage, which is likely to end, and whose data the remaining nodes might not hold.
+//! A lost member remains a member. If it returns, it deletes the replicas that were rebuilt elsewhere, and is assigned
+//! new replicas.
+//!
+//! No member is declared lost during a large outage, such as that of a whole zone. Such an outage is likely to end, and
+//! the remaining nodes might not have room for all the data.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -99,7 +99,8 @@ pub(in crate::metadata) fn configure(
                 Vec::from_iter(regions).join(", ")
             };
             return Err(reply::failed_precondition(format!(
-                "no member is in the region {region} (existing regions: {known}); a node gets its region from --locality region=NAME"
+                "no member is in the region {region} (existing regions: {known}); a node gets its region from \
+                 --locality region=NAME"
             )));
         }
         cluster.placement.get_or_insert_default().preferred_region = region;

@@ -1,8 +1,10 @@
-//! Decides which shards split: for the number of nodes and their cores, for size, and for sustained load.
+//! Decides which shards split. A shard splits if the cluster has too few shards for its nodes and cores, if the shard
+//! is too large, or if it is under sustained load.
 //!
 //! # Contract
-//! There is no merge, so every rule errs on the side of waiting. Splits for nodes and cores halve all of the widest
-//! shards, which keeps the shards equal: three shards become 6 on six nodes, and 12 on four, five or seven.
+//! Shards cannot be merged again, so every rule errs on the side of waiting. When the cluster needs more shards, all
+//! shards with the most slots are halved, which keeps the shards equal. For example, three shards become 6 on six
+//! nodes, and 12 on four, five or seven nodes.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -40,9 +42,10 @@ const LOAD_MAX: f32 = 0.4;
 const HALF_SHARE_MIN: f32 = 0.25;
 /// Splits wait for the base of a backup until it has made no progress for this long.
 pub const BASE_IDLE_MAX: Duration = Duration::from_secs(300);
-/// How many shards may be splitting at once, besides those that are stuck.
+/// Maximum number of splits in progress, not counting stuck splits.
 pub(super) const SPLITS_MAX: usize = 2;
-/// The same with those. So many are stuck for a common reason, and each is kept from most moves.
+/// Maximum number of splits in progress, including stuck splits. If this many are stuck, they probably share a cause,
+/// and each further split would block most moves of its shard.
 const UNFINISHED_SPLITS_MAX: usize = 8;
 
 /// The splits of one round.

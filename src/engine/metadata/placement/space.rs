@@ -1,9 +1,10 @@
-//! Decides whether replicas fit on disks, by the same levels at which a node stops work.
+//! Decides whether a node's disk has room for a replica. It uses the same free-space thresholds at which a node begins
+//! to reject work.
 //!
 //! # Contract
-//! A replica needs twice its size, because its files are compacted once more after they have arrived. Beyond that, a
-//! move that restores redundancy or relieves a full disk must leave room for new work. Any other move must leave so
-//! much that no namespace is restricted.
+//! A replica needs twice its size, because its files are compacted again after they arrive. In addition, a move that
+//! restores redundancy or relieves a full disk must leave the target enough space to accept new work. Any other move
+//! must leave enough space that the target does not restrict any namespace.
 
 use std::collections::BTreeMap;
 
@@ -55,13 +56,14 @@ pub fn check_space(view: &MetaView, observed: &Observed, proposal: Proposal) -> 
         Proposal::Factor(factor) => format!("{factor} replicas of each shard do not fit on the nodes"),
     };
     Err(reply::failed_precondition(format!(
-        "{replicas}: {} MiB of disk space are missing ({}). Join a node, enlarge those disks, or delete workflows first",
+        "{replicas}: {} MiB of disk space are missing ({}). Join a node, enlarge those disks, or delete \
+         workflows first",
         mib(total),
         nodes.collect::<Vec<_>>().join(", ")
     )))
 }
 
-/// Makes the needed moves that fit. Returns the bytes that each node lacks for its share of the others.
+/// Simulates the needed moves that fit. Returns how many more bytes each node needs for its share of the other moves.
 fn missing_bytes(mut end: Rehearsal) -> BTreeMap<u64, u64> {
     end.run_needed_moves();
     let view = &end.view;
@@ -106,7 +108,7 @@ fn missing_bytes(mut end: Rehearsal) -> BTreeMap<u64, u64> {
 
 impl ObservedNode {
     /// Returns how many more free bytes the node needs to take a replica of `bytes` and keep `room`, after it has
-    /// stored `incoming` bytes. A disk of unknown size lacks nothing.
+    /// stored `incoming` bytes. Returns 0 for a disk of unknown size.
     pub(super) fn missing_bytes(&self, incoming: u64, bytes: u64, room: Room) -> u64 {
         let needed = incoming.saturating_add(bytes.saturating_mul(2));
         let needed = needed.saturating_add(room.free_bytes(self.disk_bytes, self.working_bytes));

@@ -127,10 +127,14 @@ impl Model {
         assert!(advancing <= sizing::SPLITS_MAX);
         for shard in shards {
             let actual = self.observed.shards.get_mut(&shard.group_id).unwrap();
-            let Some(split) = shard.current_split.filter(|_| !actual.cannot_split) else {
+            if actual.cannot_split {
+                continue;
+            }
+            let Some(split) = shard.current_split else {
                 continue;
             };
-            (actual.data_bytes, actual.load) = (actual.data_bytes / 2, actual.load / 2.0);
+            actual.data_bytes /= 2;
+            actual.load /= 2.0;
             let half = actual.clone();
             self.observed.shards.insert(split.child_group_id, half);
             self.call(Kind::FinishSplit(shard)).unwrap();
@@ -275,7 +279,7 @@ fn a_silent_member_keeps_its_replicas_and_leads_only_while_it_is_expected_back()
     model.set([4], Active);
     model.observed.live = [1, 2, 4].into();
     model.observed.expected = [3].into();
-    assert!(!model.plan(), "a shard that lacks a voter is not rebalanced");
+    assert!(!model.plan(), "a shard that is missing a voter is not rebalanced");
     model.observed.expected.clear();
     model.settle();
     assert_eq!(model.share(3), (3, 0));

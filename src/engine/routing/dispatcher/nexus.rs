@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use bristlecone_base::config::NexusTaskSettings;
-use bristlecone_base::memory::{Priority, Tenant, weigh};
+use bristlecone_base::memory::{Tenant, weigh};
+use bristlecone_config::NexusTaskSettings;
 use bristlecone_machine::validate;
 use bristlecone_machine::versioning::version_or_empty;
 use bristlecone_proto::entity::{NexusTaskToken, Poll};
 use bristlecone_proto::node::nexus_task_result::Outcome;
 use bristlecone_proto::node::{Done, NexusTaskResult, QueueKey, TaskKind, deliver, request, response};
-use bristlecone_proto::record;
 use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::nexus::v1::Request;
 use bristlecone_proto::temporal::api::nexus::v1::request::Variant;
 use bristlecone_proto::temporal::api::workflowservice::v1::PollNexusTaskQueueResponse;
 use bristlecone_proto::time::{self, Units};
+use bristlecone_proto::{Priority, Required, record};
 use tokio::time::{Instant, timeout_at};
 
 use super::{TaskDispatcher, scaling};
@@ -30,7 +30,7 @@ const TASK_EXTRA_BYTES: usize = 4 << 10;
 
 impl TaskDispatcher {
     /// Hands a start or cancel request to a worker that polls `queue`, and waits for its reply. Nothing is persisted,
-    /// and dropping the future withdraws the task.
+    /// and dropping the future cancels the task.
     ///
     /// The caller sets the request's variant, header, endpoint and capabilities. This method lower-cases the header
     /// names, removes the denied headers, and fills in the scheduled time and the `request-timeout` header.
@@ -94,7 +94,7 @@ impl TaskDispatcher {
             return Ok(None);
         };
         Ok(Some(PollNexusTaskQueueResponse {
-            task_token: self.tokens.seal(&task.token.unwrap_or_default()),
+            task_token: self.tokens.seal(&task.token.required("NexusDelivery.token")?),
             request: task.request,
             poller_scaling_decision: scaling(delivered.poller_delta),
             ..PollNexusTaskQueueResponse::default()

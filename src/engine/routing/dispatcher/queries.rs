@@ -2,8 +2,8 @@
 
 use bristlecone_proto::entity::{EntityId, QueryTaskToken, Rejection, Reply, reply::Kind as ReplyKind};
 use bristlecone_proto::node::{QueryTaskResult, request, response};
-use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondQueryTaskCompletedRequest;
+use bristlecone_proto::{MissingField, reply};
 use tokio::time::Instant;
 
 use super::TaskDispatcher;
@@ -53,14 +53,17 @@ impl TaskDispatcher {
 
     /// Passes a query result to the local shard on which the query is waiting.
     pub async fn serve_query_result(&self, result: QueryTaskResult) -> response::Kind {
-        let entity = result.entity.unwrap_or_default();
+        let Some(entity) = result.entity else {
+            return response::Kind::Failed(MissingField("QueryTaskResult.entity").into());
+        };
+        let Some(request) = result.request else {
+            return response::Kind::Failed(MissingField("QueryTaskResult.request").into());
+        };
+
         let Some(shard) = self.router.local_shards().of_entity(&entity) else {
             return response::Kind::Failed(query_not_found());
         };
-        match shard
-            .answer_query(entity, result.query_id, result.request.unwrap_or_default())
-            .await
-        {
+        match shard.answer_query(entity, result.query_id, request).await {
             Ok(reply) => response::Kind::Reply(reply),
             Err(CallError::OverBudget(exhausted)) => response::Kind::Failed(exhausted.into()),
             Err(error @ CallError::Busy) => response::Kind::Failed(overloaded(&error.to_string())),

@@ -1,15 +1,15 @@
-//! Reads the events that a reset needs, in chunks: all of the base run's events before the reset point, and then those
-//! that may be reapplied, from the base run and each run that followed it through continue-as-new.
+//! Reads the events that a reset needs, in chunks. First come the events before the reset point, from the *base run*,
+//! which is the run being reset. Then come the later events that may be reapplied, from the base run and from each run
+//! that followed it through continue-as-new.
 //!
 //! # Contract
-//! The reader holds one page and one chunk, and charges both to the namespace. A chunk ends between two stored batches,
-//! unless one batch alone is larger than a chunk.
+//! The reader holds one page of history and one chunk in memory, and charges both to the namespace. A chunk ends
+//! between two stored batches, unless a single batch is larger than a chunk.
 
 use std::collections::VecDeque;
 
-use bristlecone_base::memory::{Charge, Priority, Tenant, next_field, weigh_encoded};
+use bristlecone_base::memory::{Charge, Tenant, next_field, weigh_encoded};
 use bristlecone_machine::{abridge, not_at_boundary};
-use bristlecone_proto::Message;
 use bristlecone_proto::entity::{EntityId, HistoryEnd, HistoryHead, RunHistory};
 use bristlecone_proto::record::HistoryPosition;
 use bristlecone_proto::reply;
@@ -20,6 +20,7 @@ use bristlecone_proto::temporal::api::history::v1::{
     History, HistoryEvent, WorkflowExecutionContinuedAsNewEventAttributes,
 };
 use bristlecone_proto::temporal::api::workflowservice::v1::ResetWorkflowExecutionRequest;
+use bristlecone_proto::{Message, Priority};
 use bristlecone_runtime::compute;
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -29,7 +30,7 @@ use crate::routing::{EventOrder, HistoryClient, Result};
 
 /// Maximum bytes of events in one message to the shard's leader.
 const MESSAGE_BYTES_MAX: usize = 48 << 20;
-/// Maximum number of events that one read asks for.
+/// Maximum number of events that each read asks for.
 const PAGE_EVENTS_MAX: usize = 1_024;
 
 /// The amounts at which a chunk ends.
@@ -102,11 +103,8 @@ impl Chunk {
     pub fn into_histories(self, base_run_id: &str) -> Vec<RunHistory> {
         let mut copied = Some(self.copied);
         let history = |(run_id, events): (String, Vec<HistoryEvent>)| {
-            let batches = copied
-                .take_if(|_| run_id == base_run_id)
-                .into_iter()
-                .flatten()
-                .chain([History { events }]);
+            let before_reset_point = if run_id == base_run_id { copied.take() } else { None };
+            let batches = before_reset_point.into_iter().flatten().chain([History { events }]);
             RunHistory {
                 batches: batches.map(|batch| batch.encode_to_vec().into()).collect(),
                 run_id,
@@ -137,7 +135,8 @@ impl Chunk {
 
 impl Amount {
     fn add_event(&mut self, bytes: usize) {
-        (self.events, self.bytes) = (self.events + 1, self.bytes + bytes);
+        self.events += 1;
+        self.bytes += bytes;
     }
 }
 
@@ -420,6 +419,6 @@ impl<'a> Reader<'a> {
 fn missing(event_id: i64) -> bristlecone_proto::entity::Rejection {
     reply::plain(
         reply::code::DATA_LOSS,
-        format!("the stored history lacks event {event_id}"),
+        format!("event {event_id} is missing from the stored history"),
     )
 }

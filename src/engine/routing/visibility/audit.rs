@@ -1,13 +1,13 @@
 //! Verifies or rebuilds the visibility index, in slices of a few thousand rows.
 //!
 //! # Contract
-//! The leader of the slot's shard audits a snapshot taken after a read barrier. A rebuild writes its reindexes through
-//! the shard's actor and audits the same rows again, until there is nothing left that it can reindex.
+//! The leader of the slot's shard checks a snapshot that it takes after a read barrier. A rebuild sends its corrections
+//! through the shard's actor and checks the same rows again, until there is nothing left that it can correct.
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{AuditVisibility, VisibilityReport, request, response};
 use bristlecone_proto::reply;
-use bristlecone_query::INDEX_VERSION;
+use bristlecone_query::{INDEX_VERSION, INDEX_VERSION_MIN};
 use bristlecone_storage::state::keys::{self, SLOTS, Slot};
 use bytes::Bytes;
 use futures::future::try_join_all;
@@ -114,10 +114,11 @@ impl VisibilityClient {
         range.start = request.from.clone().clamp(range.start, range.end.clone());
         let mut report = VisibilityReport::default();
         loop {
-            let shard = match self.router.confirm_leader(request.group_id, Some(slot)).await {
+            let shard = match self.router.confirm_leader(request.group_id, slot).await {
                 Ok(shard) => shard,
                 Err(redirect) => return redirect,
             };
+
             let group_id = shard.group.id();
             let meta = self.router.meta();
             let is_first = report.found.is_none();
@@ -127,14 +128,15 @@ impl VisibilityClient {
                 index_version: if request.rebuild {
                     INDEX_VERSION
                 } else {
-                    meta.cluster.index_version
+                    meta.cluster.index_version.max(INDEX_VERSION_MIN)
                 },
                 rows_max: if is_first { SLICE_ROWS } else { usize::MAX },
             };
+
             let audited_range = range.clone();
             let audited = self.store.read(move |store| {
                 let view = store.view();
-                let owned = owned_slots(&*view, group_id, Some(slot..slot + 1));
+                let owned = owned_slots(&*view, group_id, slot..slot + 1);
                 owned.and_then(|owned| owned.map(|_| audit(&*view, slot, &audited_range, &scope)).transpose())
             });
             let mut audit = match audited.await {
@@ -142,11 +144,13 @@ impl VisibilityClient {
                 Ok(None) => return self.router.not_leader(group_id),
                 Err(error) => return response::Kind::Failed(self.store.read_failed(&error)),
             };
+
             report.found.get_or_insert(audit.faults);
             if let Some(next) = audit.next.take() {
                 range.end = next.clone();
                 report.next = next;
             }
+
             let made_no_progress = report.left.replace(audit.faults) == Some(audit.faults);
             let nothing_to_reindex = audit.suspects.is_empty() && audit.miscounted.is_empty();
             if !request.rebuild || nothing_to_reindex || made_no_progress || Instant::now() >= deadline {
@@ -178,5 +182,5 @@ async fn reindex(shard: &Shard, slot: Slot, audit: Audit, deadline: Instant) -> 
 }
 
 fn invalid_position() -> Rejection {
-    reply::invalid_argument("the position of the check is not valid")
+    reply::invalid_argument("cannot continue the visibility check: its position is not valid; start it again")
 }

@@ -1,27 +1,31 @@
 //! Searches a shard that this node leads, without letting expensive searches delay cheap ones.
 //!
 //! # Contract
-//! A search runs in slices of about 50 ms, and one usually suffices if an index serves it. If its first slices show that
-//! it needs many, it is *slow*, and continues on at most half of the cores. Both kinds have their own queue, in which
-//! namespaces take turns. A search ends with its caller.
+//! A search runs in time slices of about 50 ms. One slice is usually enough if the search can use an index. If its
+//! first slices show that it will need many more, it is classified as *slow*. Slow searches share at most half of the
+//! cores. Slow and other searches have separate queues, and within each queue namespaces take turns. A search is
+//! canceled when its caller stops waiting.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bristlecone_base::memory::{Priority, Tenant};
+use bristlecone_base::memory::Tenant;
+use bristlecone_proto::Priority;
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{ListPage, VisibilityQuery, response};
 use bristlecone_proto::reply::{self, code};
-use bristlecone_query::Filter;
+use bristlecone_query::{Filter, INDEX_VERSION_MIN};
 use bristlecone_storage::state::Read;
+use bristlecone_storage::state::keys::Slot;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 use super::{VisibilityClient, shard_span};
-use crate::metadata::{MetaView, slots};
+use crate::metadata::MetaView;
 use crate::routing::Result;
 use crate::routing::errors::unavailable;
 use crate::routing::fan_out::owned_slots;
@@ -29,8 +33,8 @@ use crate::visibility::{Limit, SearchError, ShardSearch, Slice};
 
 /// The cost and time of a slice of a search that is not slow. The time allows for a cold disk.
 const FIRST_SLICE: (u64, Duration) = (100_000, Duration::from_secs(1));
-/// A search of a shard that is going to cost more is slow. A slot that costs twice as much, or takes twice the time of a
-/// slice, is abandoned, and the search starts over as a slow one.
+/// A search whose expected cost on one shard exceeds this is slow. If a single slot costs twice as much, or takes twice
+/// the time of a slice, the search is abandoned and starts over as a slow search.
 const CHEAP_COST_MAX: u64 = 600_000;
 const SLOW_SLICE: (u64, Duration) = (150_000, Duration::from_millis(50));
 /// The memory of a waiting search besides its page and its filter.
@@ -74,18 +78,23 @@ enum Outcome {
 impl VisibilityClient {
     /// Searches a shard that this node leads.
     pub async fn serve_list(&self, list: VisibilityQuery, deadline: Instant) -> response::Kind {
+        if list.index_version < INDEX_VERSION_MIN {
+            return response::Kind::Failed(unsupported_index(list.index_version));
+        }
+
         let barrier = shard_span("raft read barrier", list.group_id);
-        let first = list.slots.map(|asked| slots::of_message(asked).start);
-        let group_id = match self.router.confirm_leader(list.group_id, first).await {
-            Ok(shard) => shard.group.id(),
+        let (group_id, asked) = match self.router.confirm_leader_of_slots(list.group_id, list.slots).await {
+            Ok((shard, asked)) => (shard.group.id(), asked),
             Err(redirect) => return redirect,
         };
         drop(barrier);
+
         let _search = shard_span("visibility search", group_id);
         let deadline = deadline - (deadline.saturating_duration_since(Instant::now()) / 10).min(MARGIN_MAX);
         let mut cost = 0;
         let is_count = list.count_only;
-        match timeout_at(deadline, self.search(group_id, Arc::new(list), &mut cost, deadline)).await {
+        let search = self.search(group_id, asked, Arc::new(list), &mut cost, deadline);
+        match timeout_at(deadline, search).await {
             Ok(Ok(Some(page))) => response::Kind::List(page),
             Ok(Ok(None)) => self.router.not_leader(group_id),
             Ok(Err(rejection)) => response::Kind::Failed(rejection),
@@ -99,6 +108,7 @@ impl VisibilityClient {
     async fn search(
         &self,
         group_id: u64,
+        asked: Range<Slot>,
         list: Arc<VisibilityQuery>,
         cost: &mut u64,
         deadline: Instant,
@@ -117,9 +127,10 @@ impl VisibilityClient {
             let query = Arc::clone(&list);
             let reserved = Arc::clone(&reservation);
             let meta = self.router.meta();
+            let unsearched = state.as_ref().map_or_else(|| asked.clone(), |search| search.rest());
             // A slice may outlive its caller for a moment, so it holds the permit and the memory itself.
             let work = self.store.read(move |store| {
-                let outcome = run_slice(&*store.view(), group_id, &query, meta, state, &slice);
+                let outcome = run_slice(&*store.view(), group_id, unsearched, &query, meta, state, &slice);
                 (outcome, permit, reserved)
             });
             let outcome;
@@ -132,6 +143,7 @@ impl VisibilityClient {
                 Err(SearchError::Store(error)) => return Err(self.store.read_failed(&error)),
                 Err(SearchError::TooLong | SearchError::Canceled | SearchError::OverBudget) => None,
             };
+
             *cost = state.as_ref().map_or(*cost, |search| search.cost());
             let is_cheap = state
                 .as_ref()
@@ -144,6 +156,7 @@ impl VisibilityClient {
             {
                 return Err(too_expensive(true));
             }
+
             let waiting_bytes = state
                 .as_ref()
                 .map_or(0, |search| WAITING_BYTES + search_bytes + search.memory_bytes());
@@ -160,6 +173,7 @@ impl VisibilityClient {
                 }
                 Ok(_) => {}
             }
+
             metrics::counter!("visibility_slow_searches").increment(u64::from(is_slow && !was_slow));
             drop(permit);
             permit = self.pools.of(is_slow).acquire(&list.namespace_id).await;
@@ -222,10 +236,11 @@ impl Forecast {
             .into_iter()
             .chain(time.checked_div(number(slots)))
             .min();
-        self.fastest_slot
-            .filter(|_| self.slices >= SLICES_BEFORE_FORECAST)
-            .unwrap_or_default()
-            * number(left)
+
+        match self.fastest_slot {
+            Some(slot_time) if self.slices >= SLICES_BEFORE_FORECAST => slot_time * number(left),
+            _ => Duration::ZERO,
+        }
     }
 }
 
@@ -246,19 +261,16 @@ fn slice(is_slow: bool, cancel: &CancelOnDrop) -> Slice {
     }
 }
 
-/// Begins or continues a search, on those of its slots that the group owns in `view`.
+/// Begins or continues a search, on the part of `asked` that the group owns in `view`.
 fn run_slice(
     view: &dyn Read,
     group_id: u64,
+    asked: Range<Slot>,
     list: &VisibilityQuery,
     meta: Arc<MetaView>,
     state: Option<Box<ShardSearch>>,
     slice: &Slice,
 ) -> std::result::Result<Outcome, SearchError> {
-    let asked = state
-        .as_ref()
-        .map(|search| search.rest())
-        .or(list.slots.map(slots::of_message));
     let mut search = match (state, owned_slots(view, group_id, asked)?) {
         (None, None) => return Ok(Outcome::NotOwner),
         (None, Some(owned)) => {
@@ -288,6 +300,13 @@ fn run_slice(
         metrics::counter!("visibility_search_cost").increment(search.run(view, slice)?);
     }
     Ok(Outcome::Searched(search))
+}
+
+fn unsupported_index(version: u32) -> Rejection {
+    reply::failed_precondition(format!(
+        "cannot search: the visibility index has version {version}, but this server needs at least version \
+         {INDEX_VERSION_MIN}. Retry when the job `indexing` has rebuilt it; see `bristlecone cluster status`"
+    ))
 }
 
 /// The error is final, because an SDK would otherwise repeat the search until its own deadline hides the advice.

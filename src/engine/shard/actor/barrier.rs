@@ -1,4 +1,8 @@
-//! Blocks messages on metadata read barriers, and commits fences. The rules are in `shard::freshness`.
+//! Makes a message wait until this node's metadata is known to be current, and commits fences.
+//!
+//! A metadata *read barrier* checks with the meta group's quorum that this node has applied every committed change. A
+//! *fence* is an entry in the shard's log after which no leader may serve the shard with older metadata.
+//! `shard::freshness` explains when each is needed.
 
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::reply;
@@ -10,23 +14,35 @@ use crate::shard::cache::Turn;
 use crate::shard::mailbox::{Body, ReplyTo, ShardMessage, is_wake, reject};
 use crate::shard::{CallError, EntityKey};
 
+/// Whether this node's metadata is known to be current for the message that is being decided.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Freshness {
+    /// The message has not waited for a metadata read barrier, so the metadata must not cause a final rejection.
+    MayBeStale,
+    /// The message has waited for a barrier, so the metadata has every change from before the message arrived.
+    Confirmed,
+}
+
 impl Actor {
-    /// Handles a `Fence` input; its reply is sent once the meta index is committed.
-    pub(super) fn fence(&mut self, key: &EntityKey, message: ShardMessage) {
-        if !self.passed_barrier {
+    /// Handles a `Fence` input: waits for current metadata, and adds the metadata's log index to the batch. The reply
+    /// is sent once that batch is committed.
+    pub(super) fn fence(&mut self, key: &EntityKey, message: ShardMessage, freshness: Freshness) {
+        if freshness == Freshness::MayBeStale {
             return self.await_barrier(key, message);
         }
-        if self.is_newly_held() {
+        // If a hold has just begun, this epoch may still have work in progress. Only the next epoch confirms the fence.
+        if !self.phase.is_held() && self.ctx.meta.borrow().is_held() {
             return reject(message, CallError::NotLeader { hint: None });
         }
-        self.pending.fence(self.ctx.metadata.applied());
+
+        self.batch.pending.fence(self.ctx.metadata.applied());
         if let Body::Input {
             respond: ReplyTo::Caller(respond),
             ..
         } = message.body
         {
             let fenced = Kind::Fenced(slots::to_message(&self.slots));
-            self.pending.reply(respond, reply::of(fenced));
+            self.batch.pending.reply(respond, reply::of(fenced));
         }
     }
 
@@ -45,15 +61,17 @@ impl Actor {
         let Some(mut waiting) = self.entities.unblock(key) else {
             return;
         };
+
         let failed = if passed { None } else { waiting.pop_front() };
         if let Some(cached) = self.entities.loaded(key) {
             let ready = if passed { Turn::ReadyAfterBarrier } else { Turn::Ready };
             cached.turn = if waiting.is_empty() { Turn::Idle } else { ready };
         }
         self.ready.extend(waiting);
+
         if let Some(message) = failed {
             if is_wake(&message.body) {
-                self.wakes.finished();
+                self.upkeep.wakes.finished();
             }
             self.retry_later(key, message, CallError::StaleMetadata);
         }

@@ -1,4 +1,7 @@
-//! Commits the pending batch, then sends the replies, offers and messages that waited for it.
+//! Commits the pending batch, then sends the replies, task offers and outbox messages that waited for it.
+//!
+//! The actor's loop calls `commit` after deciding each batch. A batch with rows becomes one Raft entry. A batch without
+//! rows only needs a read barrier, which confirms that this node still leads. If either fails, the epoch ends.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -22,44 +25,48 @@ impl Actor {
     /// Lets a small batch wait for more messages, if `group_commit.rs` allows it. Soft starts are delivered meanwhile.
     pub(super) async fn wait_for_more_messages(&mut self) {
         if can_wait(&self.ready)
-            && let Some(until) = self.commits.pause_until(Instant::now())
+            && let Some(until) = self.batch.commits.pause_until(Instant::now())
         {
             self.meters.commits_delayed.increment(1);
             let mut pause = pin!(sleep_until(until));
-            self.delayed_outcomes = Some(Vec::new());
+            self.batch.delayed_outcomes = Some(Vec::new());
             while can_wait(&self.ready) {
-                self.commits.set_busy(has_change(&self.ready), Instant::now());
+                self.batch.commits.set_busy(has_change(&self.ready), Instant::now());
                 if self.load_once(pause.as_mut()).await.is_some() {
                     break;
                 }
             }
-            self.delayed_outcomes = None;
+            self.batch.delayed_outcomes = None;
         }
     }
 
     /// Commits the pending batch and performs its effects. While the commit is in flight, the actor keeps loading
     /// entities and delivering soft starts, but decides nothing that writes.
     pub(super) async fn commit(&mut self) -> Result<(), EpochEndReason> {
-        // No import is decided before the batch is applied.
-        self.imported_in_batch.clear();
-        if self.pending.is_empty() {
-            self.commits.set_busy(false, Instant::now());
+        // The next import is decided only after this batch is applied, so it will find these run ids in the store.
+        self.batch.imported_runs.clear();
+        if self.batch.pending.is_empty() {
+            self.batch.commits.set_busy(false, Instant::now());
             return Ok(());
         }
-        let (rows, meta_index, effects) = self.pending.take();
+
+        let (rows, meta_index, effects) = self.batch.pending.take();
         let mut audit = None;
         if !effects.audited.is_empty()
             && let Some(log) = self.ctx.audit.clone()
         {
             let Some(first) = self.load_during(log.begin_removals(&effects.audited)).await else {
-                // Nothing was proposed, so the callers retry. The next epoch rejects only the audited steps.
+                // Nothing was proposed, so the callers retry. The next epoch knows that the audit log is failing, and
+                // rejects only the steps that need an audit record.
                 effects.fail(&CallError::NotLeader { hint: None });
                 return Err(EpochEndReason::Audit);
             };
             audit = Some((log, first));
         }
+
         let began_at = self.ctx.clocks.wall();
         let is_saving_cpu = self
+            .batch
             .commits
             .begin(effects.touched.len(), || self.ctx.cpu_pressure(), Instant::now());
         let traced = effects
@@ -71,9 +78,12 @@ impl Actor {
         if !is_saving_cpu {
             self.offer_early();
         }
+
         let outcome = self.load_during(commit).await;
-        self.commits
+        self.batch
+            .commits
             .end(outcome.is_ok() && has_change(&self.ready), Instant::now());
+
         if let Some((log, first)) = audit {
             log.finish_removals(first, &effects.audited, outcome.is_ok());
         }
@@ -84,8 +94,9 @@ impl Actor {
             effects.fail(&CallError::Unknown);
             return Err(reason);
         }
+
         self.proposer.confirmed(began_at);
-        self.starts_before_batch.clear();
+        self.batch.starts_before.clear();
         if let Some(proposed_at) = proposed_at {
             self.ctx.statistics.record_commit(proposed_at.elapsed());
         }
@@ -106,13 +117,13 @@ impl Actor {
 
     /// Returns the output of `future`, or `None` if messages or a background result came first.
     async fn load_once<T>(&mut self, future: Pin<&mut impl Future<Output = T>>) -> Option<T> {
-        let release = OptionFuture::from(self.early_offers.release_at().map(sleep_until));
+        let release = OptionFuture::from(self.batch.early_offers.release_at().map(sleep_until));
         tokio::select! {
             biased;
             done = future => return Some(done),
             event = self.background.next_event() => {
                 // A commit must finish, so a failed read does not end the epoch here. The node will exit anyway: the
-                // failure has either poisoned the store or been reported as corruption.
+                // failure has either marked the store as unusable or been reported as corruption.
                 if let Some(event) = event
                     && let Err(reason) = self.take_event(event)
                 {
@@ -120,7 +131,7 @@ impl Actor {
                 }
             }
             Some(()) = release => self.release_early_claims(),
-            () = self.mailbox.arrived(), if self.ready.len() < READY_MAX => self.take_messages(),
+            () = self.channels.mailbox.arrived(), if self.ready.len() < READY_MAX => self.take_messages(),
         }
         self.start_fetching();
         None
@@ -139,22 +150,27 @@ impl Actor {
             counted,
             ..
         } = effects;
-        if let Some(log) = self.ctx.audit.as_ref().filter(|_| !counted.is_empty()) {
+
+        if !counted.is_empty()
+            && let Some(log) = &self.ctx.audit
+        {
             log.count_removals(counted);
         }
-        self.sweeper.count_closed(closed);
+        self.upkeep.sweeper.count_closed(closed);
         metrics.publish();
         self.ctx.statistics.record_runs(runs);
-        self.due_runs.applied(due_changes);
+        self.mirrors.due_runs.applied(due_changes);
         if !calls.is_empty() {
             let now = self.now();
-            self.due_calls.applied(calls, now);
+            self.mirrors.due_calls.applied(calls, now);
         }
+
         for key in touched {
             if let Some(cached) = self.entities.loaded(&key) {
                 cached.applied();
             }
         }
+
         for action in actions {
             match action {
                 // The caller may have stopped waiting.
@@ -171,7 +187,10 @@ impl Actor {
                 }
                 PostCommit::OfferQuery(id) => self.offer_query(id),
                 PostCommit::Requeue(message) => self.ready.push_back(*message),
-                PostCommit::CountQuarantined => self.quarantine_counter.request(&self.background, self.slots.clone()),
+                PostCommit::CountQuarantined => self
+                    .upkeep
+                    .quarantine_counter
+                    .request(&self.background, self.slots.clone()),
                 PostCommit::Claim {
                     claim,
                     outcome,
@@ -179,7 +198,7 @@ impl Actor {
                 } => {
                     finish_claim(
                         &self.ctx,
-                        &self.mailbox,
+                        &self.channels.mailbox,
                         self.proposer.group().id(),
                         *claim,
                         outcome,
@@ -188,6 +207,7 @@ impl Actor {
                 }
             }
         }
+
         for (sender, sequence, target) in delivered {
             self.ctx
                 .tasks
@@ -198,18 +218,23 @@ impl Actor {
 
     /// Sends pending task offers and outbox messages. Call this only when the batch has no unapplied rows.
     pub(super) fn dispatch(&mut self) {
-        self.reoffer
-            .set_active(!self.backlog.is_idle() || self.permits.bytes() > 0 || !self.queries.is_empty());
-        if self.is_held {
+        self.channels.reoffer.set_active(
+            !self.mirrors.backlog.is_idle() || self.mirrors.permits.bytes() > 0 || !self.waiting.queries.is_empty(),
+        );
+        if self.phase.is_held() {
             return;
         }
+
         self.report_permits();
         self.dispatch_backlog();
         self.continue_recovery();
+
         let now = self.now();
-        for (sender, sequence, send) in self.outbox.take_sendable(&self.ctx.dynamic, &self.slots, now) {
-            let from = self.proposer.sender(Arc::clone(&self.ctx), self.mailbox.clone());
-            let token = self.outbox.begin_delivery(&sender, sequence);
+        for (sender, sequence, send) in self.mirrors.outbox.take_sendable(&self.ctx.dynamic, &self.slots, now) {
+            let from = self
+                .proposer
+                .sender(Arc::clone(&self.ctx), self.channels.mailbox.clone());
+            let token = self.mirrors.outbox.begin_delivery(&sender, sequence);
             self.ctx
                 .tasks
                 .spawn(outbox::deliver(from, token, sender.to_id(), sequence, send));

@@ -1,6 +1,10 @@
-//! Applies concurrency limits to claims, and stores their owners. The rules are in `shard::permits`.
+//! Enforces concurrency limits when a broker *claims* a task, that is, asks the shard to start it.
+//!
+//! On a limited queue, a claim needs a single-use *ticket* from the queue's *owner*, which is the one broker that the
+//! shard has recorded for the queue. A started attempt holds a *permit*. The rules are in `shard::permits`.
 
 use bristlecone_machine::Row;
+use bristlecone_proto::Required;
 use bristlecone_proto::entity::{Input, input};
 use bristlecone_proto::node::CountPermits;
 use bristlecone_proto::record::Permit;
@@ -21,6 +25,7 @@ impl Actor {
         ) {
             return true;
         }
+
         let limit = self
             .ctx
             .meta
@@ -30,10 +35,14 @@ impl Actor {
             .cloned();
         let is_valid = match (&limit, &claim.ticket) {
             (None, None) => return true,
-            (Some(limit), Some(ticket)) => self.permits.permits(&LimitedQueue::of(&claim.queue), limit, ticket),
+            (Some(limit), Some(ticket)) => self
+                .mirrors
+                .permits
+                .permits(&LimitedQueue::of(&claim.queue), limit, ticket),
             // Either the claim is a repetition, or the broker's metadata differs from this node's.
             (Some(_), None) | (None, Some(_)) => false,
         };
+
         let Some(input::Kind::StartActivity(start)) = &mut input.kind else {
             metrics::counter!("concurrency_limit_claims_refused").increment((!is_valid).into());
             return is_valid;
@@ -42,6 +51,7 @@ impl Actor {
         if is_valid {
             return true;
         }
+
         // Without a ticket, the claim can still be told that the task is gone or has started for its poll.
         let run = self
             .entities
@@ -61,82 +71,96 @@ impl Actor {
     /// is admitted a second time, and the broker must count the ticket until then.
     pub(super) fn redeem_ticket(&mut self, claim: &Claim, input: &Input) {
         let is_void = matches!(&input.kind, Some(input::Kind::StartActivity(start)) if start.permit.is_none());
-        if let Some(ticket) = claim.ticket.as_ref().filter(|_| !is_void) {
-            self.permits.redeem(LimitedQueue::of(&claim.queue), ticket);
+        if !is_void && let Some(ticket) = &claim.ticket {
+            self.mirrors.permits.redeem(LimitedQueue::of(&claim.queue), ticket);
         }
     }
 
     /// Handles brokers' requests to count running attempts. A request that is ignored here is sent again.
     pub(super) fn count_permits(&mut self, requests: Vec<CountPermits>) {
-        for CountPermits { queue, owner, .. } in self.permits.postpone_if_unread(requests) {
+        for CountPermits { queue, owner, .. } in self.mirrors.permits.postpone_if_unread(requests) {
             let (Some(key), Some(owner)) = (queue, owner) else {
                 continue;
             };
+            if let Err(error) = owner.ballot.required("LimitOwner.ballot") {
+                tracing::error!(%error, "ignoring an invalid count request from a broker");
+                continue;
+            }
+
             let view = self.ctx.meta.borrow().clone();
             let is_current = view
                 .concurrency_limits()
                 .of_queue(&key)
-                .is_some_and(|it| it.generation == owner.generation);
+                .is_some_and(|limit| limit.generation == owner.generation);
             if !is_current || self.is_batch_full() {
                 continue;
             }
+
             let queue = LimitedQueue::of(&key);
             let is_first = self
+                .mirrors
                 .permits
                 .owner(&queue)
                 .is_none_or(|known| known.generation != owner.generation);
-            if !self.permits.accept(&queue, owner) {
+            if !self.mirrors.permits.accept(&queue, owner) {
                 continue;
             }
+
             self.proposer.raise_feature_level(view.cluster.feature_level);
-            self.pending
+            self.batch
+                .pending
                 .rows()
                 .put_row(self.slots.start, &owner_key(&queue), &owner);
             // A later leader that did not know of the limit would ignore it, and delete the owner.
             if is_first {
-                self.pending.fence(self.ctx.metadata.applied());
+                self.batch.pending.fence(self.ctx.metadata.applied());
             }
+
             // The broker drops a shard's tasks while it waits for the shard's counts.
-            self.backlog.set_limits(view.concurrency_limits());
-            self.backlog.reoffer_queue(&key);
-            self.backlog.report_all_spilled(&key);
-            self.backlog.on_poll(&key);
+            self.mirrors.backlog.set_limits(view.concurrency_limits());
+            self.mirrors.backlog.reoffer_queue(&key);
+            self.mirrors.backlog.report_all_spilled(&key);
+            self.mirrors.backlog.on_poll(&key);
         }
     }
 
     /// Deletes the owners of removed limits, and schedules a report for each of the others.
     pub(super) fn refresh_permits(&mut self) {
         let limits = self.ctx.meta.borrow().concurrency_limits().clone();
-        self.backlog.set_limits(&limits);
-        for queue in self.permits.obsolete(&limits) {
+        self.mirrors.backlog.set_limits(&limits);
+        for queue in self.mirrors.permits.obsolete(&limits) {
             if !self.is_batch_full() {
-                self.pending.rows().delete_row(self.slots.start, &owner_key(&queue));
-                self.permits.disown(&queue);
+                self.batch
+                    .pending
+                    .rows()
+                    .delete_row(self.slots.start, &owner_key(&queue));
+                self.mirrors.permits.disown(&queue);
             }
         }
-        self.permits.announce(|queue| self.ctx.queues.broker_of(queue));
+        self.mirrors.permits.announce(|queue| self.ctx.queues.broker_of(queue));
     }
 
     /// Updates the memory charge, and sends the pending reports. Call this only when the batch has no unapplied rows.
     pub(super) fn report_permits(&mut self) {
-        self.permits_charge
-            .resize(self.permits.bytes() + self.backlog.spilled_bytes());
-        for (node, report) in self.permits.take_reports(self.extent) {
+        self.mirrors
+            .permits_charge
+            .resize(self.mirrors.permits.bytes() + self.mirrors.backlog.spilled_bytes());
+        for (node, report) in self.mirrors.permits.take_reports(self.extent) {
             self.ctx.queues.report_permits(node, report);
         }
     }
 
     /// Reports the flows that the backlog has spilled or recalled. Call this after its offers have been sent.
     pub(super) fn report_spilled(&mut self) {
-        for (key, flows) in self.backlog.take_spill_changes() {
-            self.permits.report_spilled(LimitedQueue::of(&key), flows);
+        for (key, flows) in self.mirrors.backlog.take_spill_changes() {
+            self.mirrors.permits.report_spilled(LimitedQueue::of(&key), flows);
             self.report_permits();
         }
     }
 
     /// Frees the permits of an entity that can no longer end its attempts, because it is quarantined or erased.
     pub(super) fn free_permits(&mut self, key: &EntityKey) {
-        let rows = if self.permits.is_unread() {
+        let rows = if self.mirrors.permits.is_unread() {
             // This is rare, and the deletions belong in the same batch, so read the entity's slot here.
             let stored = Permits::read(&*self.ctx.store, &[key.slot()]);
             stored
@@ -144,13 +168,13 @@ impl Actor {
                 .unwrap_or_default()
                 .deletions(key)
         } else {
-            self.permits.deletions(key)
+            self.mirrors.permits.deletions(key)
         };
         let limits = self.proposer.limits();
         let Some(cached) = self.entities.loaded(key) else {
             return;
         };
-        if let Err(error) = limits.append(key.slot(), &cached.entity, &rows, self.pending.rows()) {
+        if let Err(error) = limits.append(key.slot(), &cached.entity, &rows, self.batch.pending.rows()) {
             return tracing::error!(%error, workflow = key.workflow_id(), "failed to free a workflow's permits");
         }
         for row in rows {
@@ -160,13 +184,13 @@ impl Actor {
                 ..
             } = row
             {
-                self.permits.on_row(key, &run_id, scheduled_event_id, None);
+                self.mirrors.permits.on_row(key, &run_id, scheduled_event_id, None);
             }
         }
     }
 
     fn is_batch_full(&self) -> bool {
-        self.pending.bytes() >= self.proposer.limits().full
+        self.batch.pending.bytes() >= self.proposer.limits().full
     }
 }
 

@@ -4,6 +4,7 @@ mod batch;
 mod claim;
 mod growth;
 mod guard;
+mod install;
 mod large;
 mod query;
 mod readers;
@@ -13,16 +14,15 @@ mod step;
 use std::time::Duration;
 
 use bristlecone_machine as machine;
-use bristlecone_machine::input::{Class, Properties};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
 use bristlecone_proto::entity::{EntityId, Input, input};
-use bristlecone_proto::temporal::api::enums::v1::NamespaceState;
 use bristlecone_runtime::planted;
 use bristlecone_runtime::{Clock, UnixNanos};
 use tokio::time::Instant;
 
 use super::Actor;
-use crate::metadata::NamespaceEntry;
+use super::acceptance::{self, Check, Verdict};
+use super::barrier::Freshness;
 use crate::shard::cache::Turn;
 use crate::shard::delivery::PAGE_EVENTS;
 use crate::shard::erase::Target;
@@ -33,7 +33,8 @@ use crate::shard::{CallError, EntityKey};
 
 /// Delay before retrying a failed wake.
 const WAKE_RETRY_NANOS: i64 = 1_000_000_000;
-/// The delay if it failed for lack of room, which affects all runs of a namespace at once.
+/// The delay if a quota or a full disk caused the failure. It is longer, because all runs of the namespace are
+/// affected.
 const WAKE_RETRY_NANOS_NO_ROOM: i64 = 10_000_000_000;
 
 impl Actor {
@@ -47,15 +48,23 @@ impl Actor {
             upper
         };
         *half += 1;
+
         // The entity may have been evicted or blocked since the message became ready.
         let Some(cached) = self.entities.unblocked(&key) else {
             return self.admit(message);
         };
-        self.passed_barrier = std::mem::replace(&mut cached.turn, Turn::Idle) == Turn::ReadyAfterBarrier;
-        // A soft deadline has no row from which it could be read again.
-        if is_wake(&message.body) && self.deadlines.is_frozen(&key) && machine::deadline(&cached.entity).soft.is_none()
+        let mut freshness = match std::mem::replace(&mut cached.turn, Turn::Idle) {
+            Turn::ReadyAfterBarrier => Freshness::Confirmed,
+            Turn::Idle | Turn::Ready => Freshness::MayBeStale,
+        };
+
+        // Drop the wakes of a frozen namespace; their deadline rows are read again when it resumes. The exception is a
+        // soft deadline, which exists only in memory and would be lost.
+        if is_wake(&message.body)
+            && self.mirrors.deadlines.is_frozen(&key)
+            && machine::deadline(&cached.entity).soft.is_none()
         {
-            return self.wakes.finished();
+            return self.upkeep.wakes.finished();
         }
         if let Some(deadline) = message.deadline
             && deadline <= Instant::now()
@@ -65,38 +74,37 @@ impl Actor {
         if valid_until(&message.body).is_some_and(|until| until < self.ctx.clocks.wall()) {
             return reject(message, CallError::Busy);
         }
+
         if self.fetch_missing_runs(&key, &message) || self.needs_cold_rows(&key, &message) {
             return self.admit(message);
         }
         if matches!(&message.body, Body::Input { input, .. } if matches!(input.kind, Some(input::Kind::Fence(_)))) {
-            return self.fence(&key, message);
+            return self.fence(&key, message, freshness);
         }
-        let Some(message) = self.pass_hold(&key, message) else {
+
+        let Some(message) = self.accept(&key, message, freshness) else {
             return;
         };
-        let Some(message) = self.pass_migration(&key, message) else {
-            return;
-        };
-        self.passed_barrier |= planted!(StaleShardFinal);
-        if !self.passed_barrier && !self.namespace_accepts(&message) {
-            return self.await_barrier(&key, message);
+        if planted!(StaleShardFinal) {
+            freshness = Freshness::Confirmed;
         }
         let Some(ShardMessage { entity, body, deadline }) = self.screen(&key, message) else {
             return;
         };
+
         let trace = body.trace().cloned().inspect(RequestTrace::begin_step);
         match body {
-            Body::Input { input, respond } => self.decide_input(&key, entity, *input, respond, deadline),
+            Body::Input { input, respond } => self.decide_input(&key, entity, *input, respond, deadline, freshness),
             Body::Query { request, respond } => {
                 let query = WaitingQuery {
-                    id: self.queries.new_id(),
+                    id: self.waiting.queries.new_id(),
                     run_id: String::new(),
                     request,
                     respond,
                     deadline: deadline.unwrap_or_else(Instant::now),
                     with_task: false,
                 };
-                self.route_query(&key, &entity, query);
+                self.route_query(&key, &entity, query, freshness);
             }
             Body::AnswerQuery {
                 query_id,
@@ -104,9 +112,11 @@ impl Actor {
                 respond,
             } => self.answer_query(query_id, *answer, respond),
             Body::QueryEvent { query_id, event } => match event {
-                QueryEvent::Undelivered if self.queries.give_back(query_id) => self.offer_query(query_id),
-                QueryEvent::StickyUnclaimed if self.queries.leave_sticky(query_id) => self.offer_off_sticky(query_id),
-                QueryEvent::NotPolled => self.queries.not_polled(query_id, &self.ctx.meta.borrow()),
+                QueryEvent::Undelivered if self.waiting.queries.give_back(query_id) => self.offer_query(query_id),
+                QueryEvent::StickyUnclaimed if self.waiting.queries.leave_sticky(query_id) => {
+                    self.offer_off_sticky(query_id);
+                }
+                QueryEvent::NotPolled => self.waiting.queries.not_polled(query_id, &self.ctx.meta.borrow()),
                 QueryEvent::Undelivered | QueryEvent::StickyUnclaimed => {}
             },
             Body::AwaitHistory { head, respond } => {
@@ -115,7 +125,7 @@ impl Actor {
                     respond,
                     deadline: deadline.unwrap_or_else(Instant::now),
                 };
-                self.read_history_end(&key, &entity, waiter);
+                self.read_history_end(&key, &entity, waiter, freshness);
             }
             body @ Body::Reindex { .. } => self.admit(ShardMessage { entity, body, deadline }),
         }
@@ -124,14 +134,40 @@ impl Actor {
         }
     }
 
-    /// Returns whether the message's namespace exists and accepts it, according to this node's metadata.
-    fn namespace_accepts(&self, message: &ShardMessage) -> bool {
-        let meta = self.ctx.meta.borrow();
-        meta.namespace_by_id(&message.entity.namespace_id)
-            .is_some_and(|namespace| match &message.body {
-                Body::Input { input, .. } => accepts(namespace, &message.entity, input),
-                _ => !is_renamed(namespace, &message.entity),
-            })
+    /// Returns the message if it may run now. Otherwise rejects it or makes it wait, as `acceptance::verdict` says.
+    fn accept(&mut self, key: &EntityKey, message: ShardMessage, freshness: Freshness) -> Option<ShardMessage> {
+        let mut verdict = acceptance::verdict(&self.ctx.meta.borrow(), &message, freshness);
+
+        // An import that the migration's phase allows must also have an unused run id. Checking that needs the store.
+        if matches!(verdict, Verdict::Accept | Verdict::Wait(Check::Namespace)) {
+            match self.reserve_run_id(key, &message) {
+                Ok(None) => {}
+                Ok(Some(reply)) => verdict = Verdict::Reject(Box::new(reply)),
+                Err(error) => {
+                    reject(message, error);
+                    return None;
+                }
+            }
+        }
+
+        match verdict {
+            Verdict::Accept => return Some(message),
+            Verdict::Reject(reply) => {
+                if let Body::Input {
+                    respond: ReplyTo::Caller(respond),
+                    ..
+                } = message.body
+                {
+                    self.batch.pending.reply(respond, *reply);
+                }
+            }
+            Verdict::Wait(_) => self.await_barrier(key, message),
+            Verdict::PostponeWake => {
+                self.upkeep.wakes.finished();
+                self.retry_later(key, message, CallError::Busy);
+            }
+        }
+        None
     }
 
     /// Requests any runs that the message needs and that are not in memory. Returns whether the message must wait.
@@ -155,7 +191,9 @@ impl Actor {
             return false;
         }
         cached.forget_runs_except(&needed);
-        self.fetcher.request_runs(key.clone(), message.entity.clone(), missing);
+        self.loading
+            .fetcher
+            .request_runs(key.clone(), message.entity.clone(), missing);
         self.entities.block(key);
         true
     }
@@ -167,13 +205,15 @@ impl Actor {
         mut input: Input,
         respond: ReplyTo,
         deadline: Option<Instant>,
+        freshness: Freshness,
     ) {
         if let ReplyTo::Claim(claim) = respond {
-            return self.decide_claim(key, entity, *claim, input);
+            return self.decide_claim(key, entity, *claim, input, freshness);
         }
+
         let woken_at = matches!(input.kind, Some(input::Kind::Wake(_))).then(Instant::now);
         if woken_at.is_some() {
-            self.wakes.finished();
+            self.upkeep.wakes.finished();
         }
         if planted!(DedupOff) {
             let fresh = format!("{:032x}", self.ctx.entropy.next());
@@ -187,8 +227,9 @@ impl Actor {
         if let Some(input::Kind::Reset(reset)) = &mut input.kind {
             self.add_recent_events(key, reset);
         }
+
         let caller = deadline.map_or(0, |deadline| millis(deadline.saturating_duration_since(Instant::now())));
-        let stepped = self.step(key, &entity, &input, caller);
+        let stepped = self.step(key, &entity, &input, caller, freshness);
         if let Some(woken_at) = woken_at {
             self.meters.wakes.record(woken_at.elapsed(), stepped.is_err());
         }
@@ -206,12 +247,13 @@ impl Actor {
                 return self.input_failed(key, message, error);
             }
         };
+
         if matches!(input.kind, Some(input::Kind::Import(_))) {
             self.forget_before_import(key);
         }
-        self.settle_queries(key, &entity, &mut input, &reply, &outcome);
+        self.settle_queries(key, &entity, &mut input, &reply, &outcome, freshness);
         if let Some(input::Kind::OutboxReply(answer)) = &input.kind {
-            self.outbox.resend(key, answer.sequence);
+            self.mirrors.outbox.resend(key, answer.sequence);
         }
         if let Some(ReplyKind::WorkflowTaskCompleted(completed)) = &mut reply.kind
             && completed.next.is_some()
@@ -232,16 +274,18 @@ impl Actor {
                 .loaded(key)
                 .and_then(|cached| cached.entity.runs.get(&undo.run_id));
             if run.is_none_or(|run| run.soft_start.is_none()) {
-                self.backlog.give_back(&undo.run_id, undo.scheduled_event_id);
+                self.mirrors.backlog.give_back(&undo.run_id, undo.scheduled_event_id);
             }
         }
+
         let ReplyTo::Caller(respond) = respond else { return };
         let config = &self.ctx.dynamic;
         if let Some(respond) =
-            self.update_waits
+            self.waiting
+                .update_waits
                 .wait(&mut self.entities, config, key, (&input, &reply), respond, deadline)
         {
-            self.pending.reply(respond, reply);
+            self.batch.pending.reply(respond, reply);
         }
     }
 
@@ -251,7 +295,7 @@ impl Actor {
             CallError::StaleMetadata => {
                 // The wake was counted as finished, but it is queued again.
                 if is_wake(&message.body) {
-                    self.wakes.queued();
+                    self.upkeep.wakes.queued();
                 }
                 self.await_barrier(key, message);
             }
@@ -274,9 +318,9 @@ impl Actor {
                         } else {
                             WAKE_RETRY_NANOS
                         };
-                    self.deadlines.retry_at(key, retry_at);
+                    self.mirrors.deadlines.retry_at(key, retry_at);
                 }
-                Some(input::Kind::OutboxReply(answer)) => self.outbox.resend(key, answer.sequence),
+                Some(input::Kind::OutboxReply(answer)) => self.mirrors.outbox.resend(key, answer.sequence),
                 _ => {}
             }
         }
@@ -297,39 +341,4 @@ fn valid_until(body: &Body) -> Option<UnixNanos> {
 
 fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Returns whether the namespace accepts the input.
-///
-/// A permanently deleted namespace starts no new runs. A namespace that is deprecated, or deleted but still restorable,
-/// rejects starts by schedules but still starts child workflows. Starts by clients in such a namespace are not checked
-/// here, because the frontend rejects them.
-fn accepts(namespace: &NamespaceEntry, id: &EntityId, input: &Input) -> bool {
-    // Reject an outdated namespace name. A frontend with stale metadata may have resolved the name to the namespace
-    // that used to have it. Internal messages are exempt, because they keep the name under which they were written.
-    let is_internal = || {
-        input.internal_origin().is_some()
-            || matches!(
-                input.kind,
-                Some(input::Kind::DropReceipt(_) | input::Kind::PersistTaskStart(_))
-            )
-    };
-    if is_renamed(namespace, id) && !is_internal() {
-        return false;
-    }
-    match namespace.record.state() {
-        NamespaceState::Deleted if namespace.record.former.is_none() => Properties::of(input).class != Class::StartsRun,
-        NamespaceState::Deleted | NamespaceState::Deprecated => {
-            !matches!(input.kind, Some(input::Kind::ScheduledStart(_)))
-        }
-        _ => true,
-    }
-}
-
-/// Returns whether a message uses a name that its namespace has lost or is about to lose, through deletion or
-/// undeletion. A deletion fences the shard first and renames the namespace afterwards, so the leader may know of the
-/// deletion but not yet of the rename. A soft-deleted namespace keeps its name, but accepts nothing under it.
-fn is_renamed(namespace: &NamespaceEntry, id: &EntityId) -> bool {
-    !id.namespace.is_empty()
-        && (id.namespace != namespace.record.name || namespace.awaits_rename() || namespace.is_soft_deleted())
 }

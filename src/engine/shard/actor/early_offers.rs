@@ -1,9 +1,11 @@
-//! Offers a batch's tasks when its commit begins, so that their offers and claims travel while it is in flight.
+//! Offers a batch's tasks to their brokers as soon as its commit begins. The offer and the broker's *claim* (its
+//! request to start the task) then cross the network during the commit, which saves a round trip.
 //!
 //! # Contract
-//! A claim never succeeds on uncommitted state. It waits until the batch is applied. A workflow task then starts at
-//! once, because the commit has renewed the lease. If the commit fails, the epoch ends and the claim is dropped. The
-//! broker may keep the offer, so a later epoch checks that its own task is the one that was offered.
+//! A claim never succeeds on uncommitted state. It waits until the batch is applied. A workflow task then starts
+//! immediately, because the commit has renewed the leader's lease (`decide/soft.rs`). If the commit fails, the epoch
+//! ends and the claim is dropped. The broker may keep the offer, so a later epoch checks that its own task is the one
+//! that was offered.
 //!
 //! A waiting claim occupies a poll. So if a commit takes much longer than the previous one, its claims are released,
 //! and their tasks are offered again after it. While commits are delayed to save CPU time, nothing is offered early.
@@ -58,8 +60,10 @@ impl EarlyOffers {
 
     /// Returns when the claims have waited too long, or `None` if there are none.
     pub fn release_at(&self) -> Option<Instant> {
+        if self.claims.is_empty() || planted!(EarlyClaimsKept) {
+            return None;
+        }
         self.until
-            .filter(|_| !self.claims.is_empty() && !planted!(EarlyClaimsKept))
     }
 }
 
@@ -67,15 +71,21 @@ impl Actor {
     /// Offers the new tasks of the batch whose commit begins.
     pub(super) fn offer_early(&mut self) {
         let meta = self.ctx.meta.borrow().clone();
-        let is_ending = self.is_splitting || *self.stop.borrow();
-        if is_ending || self.is_held || meta.is_held() {
+        if !self.may_dispatch_early() || meta.is_held() {
             return;
         }
-        self.early_offers.until = Some(Instant::now() + (2 * self.commits.commit_time()).clamp(WAIT_MIN, WAIT_MAX));
-        for mut offer in self.backlog.take_early_offers(self.proposer.group().id(), &meta) {
+
+        self.batch.early_offers.until =
+            Some(Instant::now() + (2 * self.batch.commits.commit_time()).clamp(WAIT_MIN, WAIT_MAX));
+        for mut offer in self
+            .mirrors
+            .backlog
+            .take_early_offers(self.proposer.group().id(), &meta)
+        {
             for task in &mut offer.tasks {
                 task.is_early = true;
-                self.early_offers
+                self.batch
+                    .early_offers
                     .tasks
                     .insert((task.run_id.clone(), task.scheduled_event_id));
             }
@@ -85,8 +95,8 @@ impl Actor {
 
     /// Handles the claims that have waited for the batch. Call this once it is applied.
     pub(super) fn decide_early_claims(&mut self) {
-        for message in std::mem::take(&mut self.early_offers).claims {
-            match self.start_at_once(message) {
+        for message in std::mem::take(&mut self.batch.early_offers).claims {
+            match self.start_immediately(message) {
                 Some(message) => self.admit(message),
                 None => self.meters.cache_requests.increment(1),
             }
@@ -95,13 +105,14 @@ impl Actor {
 
     /// Frees the polls of the waiting claims for the tasks of other shards.
     pub(super) fn release_early_claims(&mut self) {
-        for message in std::mem::take(&mut self.early_offers.claims) {
+        for message in std::mem::take(&mut self.batch.early_offers.claims) {
             if let Body::Input {
                 respond: ReplyTo::Claim(claim),
                 ..
             } = message.body
             {
-                self.backlog
+                self.mirrors
+                    .backlog
                     .on_misrouted_claim(&message.entity.namespace_id, &claim.task_key());
                 // The broker may have stopped waiting.
                 let _ = claim.done.send(Outcome::Misrouted);

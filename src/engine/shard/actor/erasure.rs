@@ -7,6 +7,7 @@ use bristlecone_proto::reply;
 use bristlecone_storage::state::{BatchBuilder, Error};
 
 use super::Actor;
+use super::isolate::end_quarantine;
 use crate::shard::audit::{self, Effect, Removal};
 use crate::shard::background::Event;
 use crate::shard::cache::Turn;
@@ -28,7 +29,7 @@ impl Actor {
         };
 
         if cached.in_flight {
-            return self.pending.defer(PostCommit::Requeue(Box::new(message)));
+            return self.batch.pending.defer(PostCommit::Requeue(Box::new(message)));
         }
         if let Some(erasure) = cached.faults.erasure.take().filter(|erasure| erasure.target == target) {
             return self.apply_erasure(key, *erasure, message);
@@ -90,7 +91,7 @@ impl Actor {
                         CallError::Quarantined(format!("the deletion exceeds a storage limit: {error}")),
                     );
                 }
-                self.pending.record_removals(removals);
+                self.batch.pending.record_removals(removals);
                 let namespace_id = key.namespace_id();
                 let workflow = key.workflow_id();
                 tracing::warn!(
@@ -100,13 +101,13 @@ impl Actor {
                     lost_messages = sends.len(),
                     "erased workflow data without decoding it"
                 );
-                self.quotas.add(namespace_id, Default::default(), usage);
+                self.mirrors.quotas.add(namespace_id, Default::default(), usage);
                 for task in &tasks {
-                    self.backlog.on_row(namespace_id, workflow, task, None);
+                    self.mirrors.backlog.on_row(namespace_id, workflow, task, None);
                 }
                 for due in dues {
                     let namespace_id = namespace_id.to_owned();
-                    self.pending.due_changed(DueChange {
+                    self.batch.pending.due_changed(DueChange {
                         namespace_id,
                         slot: key.slot(),
                         due,
@@ -114,8 +115,8 @@ impl Actor {
                     });
                 }
                 for sequence in sends {
-                    self.outbox.removed(key, sequence);
-                    self.outbox.charge(&self.ctx.memory, key, sequence, None);
+                    self.mirrors.outbox.removed(key, sequence);
+                    self.mirrors.outbox.charge(&self.ctx.memory, key, sequence, None);
                 }
                 self.forget_erased(key, run_ids, left);
                 reply::done()
@@ -126,7 +127,7 @@ impl Actor {
             ..
         } = message.body
         {
-            self.pending.reply(respond, answer);
+            self.batch.pending.reply(respond, answer);
         }
     }
 
@@ -148,7 +149,7 @@ impl Actor {
     fn append_erasure(&mut self, rows: BatchBuilder) -> Result<(), Unwritable> {
         let rows = rows.finish().map_err(Unwritable::Key)?;
         let limits = self.proposer.limits();
-        let batch = self.pending.rows();
+        let batch = self.batch.pending.rows();
         let savepoint = batch.savepoint();
         let start = batch.bytes_len();
         batch.append(&rows);
@@ -162,7 +163,7 @@ impl Actor {
         };
         cached.in_flight = true;
         cached.failures = 0;
-        self.pending.touch(key);
+        self.batch.pending.touch(key);
         for run_id in run_ids {
             cached.entity.runs.remove(&run_id);
             cached.faults.corrupt_runs.remove(&run_id);
@@ -173,7 +174,11 @@ impl Actor {
             cached.entity = left;
             cached.faults.corrupt = None;
             self.free_permits(key);
-            self.quarantine_ended(key);
+
+            let now = self.now();
+            if let Some(cached) = self.entities.loaded(key) {
+                end_quarantine(key, cached, &mut self.batch.pending, &mut self.mirrors, now);
+            }
         }
     }
 }

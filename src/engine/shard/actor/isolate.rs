@@ -1,4 +1,5 @@
-//! Moves entities into and out of quarantine, and screens their messages. The rules are in `shard::quarantine`.
+//! Moves entities into and out of quarantine, and keeps the messages of quarantined entities from reaching the state
+//! machine. The rules are in `shard::quarantine`.
 
 use bristlecone_machine as machine;
 use bristlecone_machine::Row;
@@ -8,11 +9,13 @@ use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::entity::input::Kind;
 use bristlecone_proto::node::claim_result::Outcome;
 use bristlecone_proto::reply;
+use bristlecone_runtime::UnixNanos;
 
-use super::Actor;
+use super::{Actor, Mirrors};
+use crate::shard::cache::CachedEntity;
 use crate::shard::erase::Target;
 use crate::shard::mailbox::{Body, ReplyTo, ShardMessage, explicit_run, is_wake, reject};
-use crate::shard::pending::PostCommit;
+use crate::shard::pending::{PendingBatch, PostCommit};
 use crate::shard::{CallError, EntityKey, quarantine};
 
 impl Actor {
@@ -94,7 +97,7 @@ impl Actor {
                 ..
             } if claim.task.query_id == 0 => {
                 self.remove_tasks(key, vec![claim.task_key()]);
-                self.pending.defer(PostCommit::Claim {
+                self.batch.pending.defer(PostCommit::Claim {
                     claim,
                     outcome: Outcome::Stale,
                     delivery: None,
@@ -105,7 +108,8 @@ impl Actor {
                 respond: ReplyTo::Caller(respond),
             } if is_corrupt && matches!(input.kind, Some(Kind::Release(_))) => {
                 let text = format!("the workflow cannot be released, only deleted: {reason}");
-                self.pending
+                self.batch
+                    .pending
                     .reply(respond, reply::rejected(reply::failed_precondition(text)));
             }
             Body::Input { ref input, .. } if matches!(input.kind, Some(Kind::Release(_))) => return Some(message),
@@ -118,7 +122,7 @@ impl Actor {
             | Body::Reindex { .. } => return Some(message),
             _ => {
                 if is_wake(&message.body) {
-                    self.wakes.finished();
+                    self.upkeep.wakes.finished();
                 }
                 reject(message, CallError::Quarantined(reason));
             }
@@ -134,36 +138,23 @@ impl Actor {
         let Some(cached) = self.entities.loaded(key).filter(|cached| !cached.faults.is_indexed()) else {
             return error;
         };
-        cached.enter_quarantine(key, reason, limits, self.pending.rows());
+        cached.enter_quarantine(key, reason, limits, self.batch.pending.rows());
         let tasks = machine::waiting_tasks(&cached.entity)
             .into_iter()
             .map(|(task, _)| task)
             .collect();
         self.remove_tasks(key, tasks);
         self.free_permits(key);
-        self.cache_budget.reweigh(&mut self.entities, key, 0, 0);
-        self.deadlines.set_soft(key, None);
-        self.pending.touch(key);
+        if let Some(cached) = self.entities.loaded(key) {
+            self.loading.cache_budget.reweigh(cached, 0, 0);
+        }
+        self.mirrors.deadlines.set_soft(key, None);
+        self.batch.pending.touch(key);
         if let Some(clock) = &self.ctx.test_clock {
             clock.track(key, machine::Waits::default());
         }
-        self.pending.defer(PostCommit::CountQuarantined);
+        self.batch.pending.defer(PostCommit::CountQuarantined);
         error
-    }
-
-    /// Ends the quarantine of an entity that the batch releases or deletes, and resumes its timers and messages.
-    pub(super) fn quarantine_ended(&mut self, key: &EntityKey) {
-        let now = self.now();
-        let Some(cached) = self.entities.loaded(key) else {
-            return;
-        };
-        cached.leave_quarantine(key, self.pending.rows());
-        self.pending.defer(PostCommit::CountQuarantined);
-        self.deadlines.retry_at(key, now);
-        self.outbox.resend_all(key);
-        for (sequence, send) in cached.entity.sends.iter() {
-            self.outbox.added(key, *sequence, send.clone());
-        }
     }
 
     /// Deletes task rows, which would otherwise permanently occupy their queue's offer window.
@@ -181,12 +172,32 @@ impl Actor {
             .collect();
         // If they do not fit into this batch, each is deleted when it is claimed.
         if limits
-            .append(key.slot(), &cached.entity, &rows, self.pending.rows())
+            .append(key.slot(), &cached.entity, &rows, self.batch.pending.rows())
             .is_ok()
         {
             for task in &tasks {
-                self.backlog.on_row(key.namespace_id(), key.workflow_id(), task, None);
+                self.mirrors
+                    .backlog
+                    .on_row(key.namespace_id(), key.workflow_id(), task, None);
             }
         }
+    }
+}
+
+/// Ends the quarantine of an entity that the batch releases or deletes, and resumes its timers and messages.
+pub(super) fn end_quarantine(
+    key: &EntityKey,
+    cached: &mut CachedEntity,
+    pending: &mut PendingBatch,
+    mirrors: &mut Mirrors,
+    now: UnixNanos,
+) {
+    cached.leave_quarantine(key, pending.rows());
+    pending.defer(PostCommit::CountQuarantined);
+
+    mirrors.deadlines.retry_at(key, now);
+    mirrors.outbox.resend_all(key);
+    for (sequence, send) in cached.entity.sends.iter() {
+        mirrors.outbox.added(key, *sequence, send.clone());
     }
 }

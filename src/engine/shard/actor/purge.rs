@@ -1,4 +1,7 @@
-//! Runs the pages of retention sweeps (`shard::retention`): confirms the metadata, reads a page, and purges its runs.
+//! Deletes closed runs whose retention period has ended.
+//!
+//! A *sweep* (`shard::retention`) finds such runs one page at a time. For each page, the actor confirms that its
+//! metadata is current, reads the page in the background, and queues a purge message for each run.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +21,7 @@ use crate::shard::retention::Swept;
 impl Actor {
     /// Begins the next page if it is due.
     pub(super) fn sweep_if_due(&mut self) {
-        if self.is_held || !self.sweeper.take_due(Instant::now()) {
+        if self.phase.is_held() || !self.upkeep.sweeper.take_due(Instant::now()) {
             return;
         }
         // The retention may have been extended and a purge is irreversible, so refresh the metadata first.
@@ -38,13 +41,15 @@ impl Actor {
             self.now()
         };
         let meta = self.ctx.meta.borrow().clone();
-        self.sweeper.start(&self.background, meta, self.slots.clone(), now);
+        self.upkeep
+            .sweeper
+            .start(&self.background, meta, self.slots.clone(), now);
     }
 
     /// Admits the purges of a page, and reports when all of them have ended.
     pub(super) fn purge(&mut self, swept: Swept, took: Duration) {
         let mut replies = Vec::new();
-        for expired in self.sweeper.page_read(swept, took) {
+        for expired in self.upkeep.sweeper.page_read(swept, took) {
             prometheus::namespace(&expired.entity.namespace_id)
                 .counter("retention_runs_expired", &[], &[])
                 .increment(1);

@@ -2,8 +2,9 @@
 //!
 //! # Contract
 //! The actor reads nothing before it serves requests, so a failover takes the same time with any backlog. Entities are
-//! loaded on demand, and no step depends on the mirrors of deadline, task, outbox and permit rows. Reader tasks fill
-//! those in the background, and each mirror's module says how it merges their results with newer changes.
+//! loaded on demand, and no step depends on the *mirrors*, which are the in-memory copies of deadline, task, outbox and
+//! permit rows. Reader tasks fill the mirrors in the background, and each mirror's module says how it merges their
+//! results with newer changes.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use bristlecone_storage::state::keys::Slot;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use super::Actor;
+use super::{Actor, Batch, Loading, Meters, Mirrors, Phase, Upkeep, WaitingCallers};
 use crate::shard::background::{Background, Event};
 use crate::shard::backlog::{Backlog, TaskPage};
 use crate::shard::cache::EntityCache;
@@ -59,68 +60,71 @@ impl Actor {
         let slots = Slot::try_from(extent.first_slot).ok()?..Slot::try_from(extent.end_slot).ok()?;
         let mut time = ShardTime::new(epoch.time);
         let now = time.read(ctx.time());
+
         let backlog = Backlog::unread(slots.clone(), CacheShare::new(&ctx.memory.backlogs, group.id()));
         let mut deadlines = Deadlines::new(CacheShare::new(&ctx.memory.deadlines, group.id()));
         deadlines.set_frozen(ctx.meta.borrow().frozen_namespaces(), &slots);
         let scan = deadlines.first_scan(slots.clone(), now);
         let outbox = Outbox::unread(slots.clone());
-        let Channels {
-            mailbox,
-            reoffer,
-            split,
-            stop,
-            monitor,
-        } = channels;
-        let is_held = ctx.meta.borrow().is_held();
+        let phase = Phase::new(ctx.meta.borrow().is_held());
         let permits_charge = ctx.memory.backlogs.charge(Tenant::numbered(group.id()), 0);
-        let mut actor = Self {
-            mailbox,
-            reoffer,
-            split,
-            stop,
-            monitor,
-            due_calls: Arc::new(DueCalls::new(slots.clone(), now)),
-            due_runs: Arc::new(DueRuns::new(group.id(), slots.clone(), now)),
-            extent,
-            slots,
-            time,
-            background: Background::new(Arc::clone(&ctx)),
-            queries: Queries::new(ctx.entropy.next() as u64),
-            entities: EntityCache::new(ctx.entities_max),
-            cache_budget: CacheBudget::new(Arc::clone(&ctx.memory), group.id()),
-            fetcher: Default::default(),
-            cold_lookups: Vec::new(),
-            ready: Default::default(),
-            pending: Default::default(),
-            early_offers: Default::default(),
-            commits: ShardCommits::new(ctx.group_commit.clone()),
-            delayed_outcomes: None,
-            quotas: ctx.quotas.lead(extent, epoch.id().term),
-            proposer: Proposer::new(group, epoch),
-            inherited_starts: Default::default(),
-            starts_before_batch: Default::default(),
-            imported_in_batch: Default::default(),
+        let mirrors = Mirrors {
             deadlines,
-            wakes: WakeThrottle::after_failover(),
             backlog,
             permits: Permits::unread(),
             permits_charge,
             outbox,
-            update_waits: Default::default(),
-            sweeper: Sweeper::after_failover(Arc::clone(&ctx.dynamic)),
-            reindexes: Default::default(),
-            quarantine_counter: Default::default(),
-            size_warnings: Default::default(),
-            meters: super::Meters::new(),
-            meta_changes: ctx.meta.clone(),
-            is_held,
-            is_splitting: false,
+            quotas: ctx.quotas.lead(extent, epoch.id().term),
+            due_runs: Arc::new(DueRuns::new(group.id(), slots.clone(), now)),
+            due_calls: Arc::new(DueCalls::new(slots.clone(), now)),
+        };
+
+        let mut actor = Self {
+            extent,
+            slots,
+            time,
             began: Instant::now(),
-            expire_at: Instant::now(),
-            passed_barrier: false,
+            phase,
+            channels,
+            meta_changes: ctx.meta.clone(),
+            background: Background::new(Arc::clone(&ctx)),
+            loading: Loading {
+                fetcher: Default::default(),
+                cold_lookups: Vec::new(),
+                cache_budget: CacheBudget::new(Arc::clone(&ctx.memory), group.id()),
+            },
+            entities: EntityCache::new(ctx.entities_max),
+            ready: Default::default(),
+            batch: Batch {
+                pending: Default::default(),
+                early_offers: Default::default(),
+                commits: ShardCommits::new(ctx.group_commit.clone()),
+                delayed_outcomes: None,
+                starts_before: Default::default(),
+                imported_runs: Default::default(),
+            },
+            proposer: Proposer::new(group, epoch),
+            mirrors,
+            waiting: WaitingCallers {
+                queries: Queries::new(ctx.entropy.next() as u64),
+                update_waits: Default::default(),
+                expire_at: Instant::now(),
+            },
+            upkeep: Upkeep {
+                wakes: WakeThrottle::after_failover(),
+                sweeper: Sweeper::after_failover(Arc::clone(&ctx.dynamic)),
+                reindexes: Default::default(),
+                quarantine_counter: Default::default(),
+                size_warnings: Default::default(),
+            },
+            meters: Meters::new(),
             ctx,
         };
-        actor.quarantine_counter.request(&actor.background, actor.slots.clone());
+
+        actor
+            .upkeep
+            .quarantine_counter
+            .request(&actor.background, actor.slots.clone());
         actor
             .background
             .read_rows(move |store| Event::Deadlines(scan.read(store)));
@@ -128,6 +132,7 @@ impl Actor {
         actor
             .background
             .read_rows(move |store| Event::Permits(Permits::read(store, &slots).map(Box::new)));
+
         // The test clock may know of steps that the last epoch did not commit, and a wake corrects that.
         for key in actor
             .ctx
@@ -155,18 +160,18 @@ impl Actor {
 
     /// Requests the next pages of task and outbox rows. Call this only when the batch has no unapplied rows.
     pub(super) fn continue_recovery(&mut self) {
-        if let Some(page) = self.backlog.next_page() {
+        if let Some(page) = self.mirrors.backlog.next_page() {
             self.background.read_rows(move |store| Event::Tasks(page.read(store)));
         }
-        if let Some(page) = self.outbox.next_page() {
+        if let Some(page) = self.mirrors.outbox.next_page() {
             self.background.read_rows(move |store| Event::Outbox(page.read(store)));
         }
     }
 
     /// Adds the tasks of a page. After the last one, reports how long they took to read.
     pub(super) fn take_task_page(&mut self, page: TaskPage) {
-        self.backlog.add_page(page);
-        if !self.backlog.is_recovering() {
+        self.mirrors.backlog.add_page(page);
+        if !self.mirrors.backlog.is_recovering() {
             let group = self.proposer.group().id();
             let elapsed = self.began.elapsed();
             tracing::info!(group, elapsed_ms = elapsed.as_millis(), "shard tasks recovered");
@@ -176,7 +181,7 @@ impl Actor {
 
     /// Queues the messages of a page, and wakes each sender with a corrupt row. Loading it fails, which quarantines it.
     pub(super) fn take_outbox_page(&mut self, page: OutboxPage) {
-        for sender in self.outbox.add_page(&self.ctx.memory, page) {
+        for sender in self.mirrors.outbox.add_page(&self.ctx.memory, page) {
             self.wake_now(&sender);
         }
     }
@@ -184,16 +189,16 @@ impl Actor {
     /// Takes over the stored permits, and then tells their brokers of the new leader.
     pub(super) fn take_permits(&mut self, read: Permits) {
         // A batch may be in flight, so leave the requests to the loop. Their reports must follow their own batch.
-        for request in self.permits.finish_read(read) {
-            self.reoffer.request_count(&request);
+        for request in self.mirrors.permits.finish_read(read) {
+            self.channels.reoffer.request_count(&request);
         }
-        if self.permits.bytes() > 0 {
-            self.reoffer.request_all();
+        if self.mirrors.permits.bytes() > 0 {
+            self.channels.reoffer.request_all();
         }
     }
 
     fn wake_now(&mut self, key: &EntityKey) {
         self.admit(ShardMessage::one_way(key.to_id(), input::Kind::Wake(Wake {})));
-        self.wakes.queued();
+        self.upkeep.wakes.queued();
     }
 }

@@ -1,9 +1,9 @@
 //! Keeps a backlog within its share of the memory budget.
 //!
 //! # Contract
-//! A backlog that exceeds its share first narrows the windows of long queues, then evicts the least recently used
-//! queues. Both measures apply to the namespace that uses the most memory. Eviction happens only after new tasks have
-//! been offered, so a new task always reaches a waiting poll.
+//! A backlog that exceeds its share first keeps fewer tasks of its long queues in memory (it *narrows* their windows),
+//! then evicts the least recently used queues. Both measures apply to the namespace that uses the most memory. Eviction
+//! happens only after new tasks have been offered, so a new task always reaches a waiting poll.
 //!
 //! Evicted queues are remembered only in a Bloom filter. Such a queue is reloaded when one of its tasks is claimed, or
 //! when a broker subscribes to it, that is, requests its offers. Each round of offers announces the namespaces with
@@ -63,7 +63,7 @@ impl Evicted {
             .namespaces
             .get(&key.namespace_id)
             .into_iter()
-            .flat_map(|it| &it.levels);
+            .flat_map(|namespace| &namespace.levels);
         of_namespace.filter(move |level| self.bits(key, level).into_iter().all(is_set))
     }
 
@@ -104,7 +104,7 @@ impl Evicted {
             + self
                 .namespaces
                 .values()
-                .flat_map(|it| &it.waiting)
+                .flat_map(|namespace| &namespace.waiting)
                 .map(key_bytes)
                 .sum::<usize>()
     }

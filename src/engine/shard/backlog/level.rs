@@ -1,5 +1,8 @@
-//! The tasks of one queue with one key version and priority, split into *flows*: one per fairness key and side of the
-//! ramp, oldest task first.
+//! A *level* of a shard's backlog: the tasks of one queue that have the same priority and the same deployment version
+//! in their keys.
+//!
+//! A level is divided into *flows*, each ordered oldest task first. There is one flow per fairness key and side of a
+//! deployment's ramp. When there are too many keys, the remaining keys share an *overflow flow*.
 //!
 //! # Contract
 //! Two limits apply to a level: the *in-memory window* bounds the waiting tasks that are held in memory, and the *offer
@@ -7,7 +10,8 @@
 //! even if one key has a flood of older tasks, and a version without workers does not block the other side of a ramp.
 //!
 //! A flow's *frontier* is the position from which it has yet to read rows from the store. Every row is either held in
-//! memory, or lies at or after the frontier of a flow that will read it, or belongs to a spilled flow.
+//! memory, or lies at or after the frontier of a flow that will read it, or belongs to a spilled flow
+//! (`level/spill.rs`).
 
 mod crowding;
 mod spill;
@@ -329,7 +333,7 @@ impl Level {
     }
 
     /// Moves all offered tasks back to waiting.
-    pub fn withdraw(&mut self) {
+    pub fn requeue_offered(&mut self) {
         for flow in self.flows.values_mut() {
             flow.waiting.append(&mut flow.offered);
         }
@@ -342,7 +346,7 @@ impl Level {
             self.flows
                 .iter()
                 .filter(move |(id, _)| id.is_ramped == is_ramped)
-                .map(|(_, it)| it)
+                .map(|(_, flow)| flow)
         };
         let has_unread = |is_ramped| {
             flows(is_ramped).any(|flow| flow.frontier().is_some()) || self.oldest_spilled(is_ramped).is_some()
@@ -360,7 +364,8 @@ impl Level {
             let held: usize = flows(is_ramped)
                 .map(|flow| flow.offered.len() + flow.waiting.len())
                 .sum();
-            let firsts = flows(is_ramped).flat_map(|it| [it.offered.first(), it.waiting.first(), it.frontier()]);
+            let firsts =
+                flows(is_ramped).flat_map(|flow| [flow.offered.first(), flow.waiting.first(), flow.frontier()]);
             let times = firsts
                 .flatten()
                 .map(|position| position.scheduled)
@@ -518,7 +523,7 @@ impl Level {
         for (id, flow) in &mut self.flows {
             let excess = flow.waiting.iter().skip(shares.waiting(id));
             let excess: Vec<TaskPosition> = excess
-                .filter(|at| self.held.get(at).is_some_and(|it| it.has_row))
+                .filter(|at| self.held.get(at).is_some_and(|held| held.has_row))
                 .cloned()
                 .collect();
             for position in excess {

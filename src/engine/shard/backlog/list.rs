@@ -1,9 +1,9 @@
 //! Lists the queues for which a shard has waiting tasks.
 //!
 //! # Contract
-//! The backlog in memory has exact counts, but lacks queues while a new leader recovers and after an eviction. The task
-//! rows name every queue, but counting them takes time, and they include workflow tasks that have a soft start. So the
-//! rows are read only if the backlog is incomplete, and only a limited number of them is counted.
+//! The backlog in memory has exact counts, but is missing some queues while a new leader recovers and after an
+//! eviction. The task rows name every queue, but counting them takes time, and they include workflow tasks that have a
+//! soft start. So the rows are read only if the backlog is incomplete, and only a limited number of them is counted.
 
 use std::ops::{ControlFlow, Range};
 
@@ -56,7 +56,10 @@ impl Backlog {
                     continue;
                 }
                 let levels = queue.levels.values().filter(|level| !level.is_sticky());
-                for (version, waiting) in levels.flat_map(|level| level.backlogs()).filter(|(_, it)| it.count > 0) {
+                for (version, waiting) in levels
+                    .flat_map(|level| level.backlogs())
+                    .filter(|(_, waiting)| waiting.count > 0)
+                {
                     listing.add_tasks(key, version, waiting.count, waiting.oldest);
                 }
             }
@@ -155,7 +158,7 @@ impl Scan<'_> {
             };
             if !task.sticky && self.listing.admits(&queue_key) {
                 if counted == 0 || (counted < GROUP_ROWS_MAX && self.rows_left > 0) {
-                    counted = counted + 1;
+                    counted += 1;
                     self.rows_left = self.rows_left.saturating_sub(1);
                     let target = route.clone().target(self.meta, &task.workflow_id);
                     self.listing.add_tasks(&queue_key, &target.version, 1, scheduled);

@@ -1,4 +1,4 @@
-//! Reads more task rows into a backlog as its flows drain.
+//! Reads more task rows from the store when the tasks that a backlog has in memory run low.
 //!
 //! Everything here may block on disk, so it runs on reader tasks.
 

@@ -1,17 +1,19 @@
-//! Finds the tasks of earlier epochs while the shard already serves requests.
+//! Rebuilds a new leader's backlog from the stored task rows, while the shard already serves requests.
 //!
 //! # Contract
 //! An epoch begins with an empty backlog, which learns of every row that the epoch writes or deletes. A [`TableScan`]
 //! adds the other rows page by page. A page may be out of date when it arrives, so it never overrides the backlog: a
-//! row is skipped if it has changed since the page was requested, or if its task is held or taken.
+//! row is skipped if it has changed since the page was requested, or if its task is already in memory or taken by a
+//! worker.
 //!
-//! The first pages hold the oldest tasks of every queue and priority, which are offered at once. Until the scan ends,
-//! the reported counts are too low, and a task that has been found can overtake one that has not, whatever their
+//! The first pages hold the oldest tasks of every queue and priority, which are offered immediately. Until the scan
+//! ends, the reported counts are too low, and a task that has been found can overtake one that has not, whatever their
 //! priorities, fairness keys and ages. Waiting for the scan would not prevent that: the broker would dispatch the tasks
 //! of the other shards meanwhile.
 //!
-//! If there are many queues, they are offered at the rate of a round. So that a queue with waiting polls need not wait
-//! for its turn, the namespaces are announced to the brokers every few pages, which then request such queues.
+//! If there are many queues, their offers are rate limited. A queue with waiting polls should not have to wait for its
+//! turn, so every few pages the shard announces the namespaces that it has found. The brokers then request the queues
+//! that have polls.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;

@@ -1,5 +1,7 @@
-//! Passes a broker's requests to spill and recall flows to their levels (`level/spill.rs`), and collects the results.
+//! Handles a broker's requests to *spill* a fairness key (drop its waiting tasks from memory) or to *recall* it (read
+//! them back). Passes each request to its level (`level/spill.rs`), and collects the results for the broker.
 
+use bristlecone_proto::Required;
 use bristlecone_proto::node::{FlowKey, QueueKey, SpillRequest, SpilledFlow};
 
 use super::level::FlowId;
@@ -8,7 +10,10 @@ use super::{Backlog, LevelKey, Queue};
 impl Backlog {
     /// Handles a broker's request. It takes effect in a later [`Backlog::take_work`].
     pub fn on_spill_request(&mut self, request: SpillRequest) {
-        let key = request.queue.unwrap_or_default();
+        let key = match request.queue.required("SpillRequest.queue") {
+            Ok(key) => key,
+            Err(error) => return tracing::error!(%error, "ignoring an invalid spill request from a broker"),
+        };
         self.on_poll(&key);
         for (level, id) in request.spill.into_iter().map(locate) {
             self.level(key.clone(), level).request_spill(&key.namespace_id, id);

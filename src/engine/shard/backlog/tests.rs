@@ -300,7 +300,7 @@ fn each_version_reports_its_own_tasks_also_of_those_that_are_not_in_memory() {
         let counts = offer.0[0]
             .version_backlogs
             .iter()
-            .map(|it| it.backlog.unwrap().count as usize);
+            .map(|version| version.backlog.unwrap().count as usize);
         let ramped = left.iter().filter(|number| is_ramped(number)).count();
         let expected = [left.len() - ramped, ramped].into_iter().filter(|count| *count > 0);
         assert_eq!(Vec::from_iter(counts), Vec::from_iter(expected), "{percentage} %");
@@ -358,10 +358,13 @@ fn a_scan_lists_every_shared_queue_and_counts_a_long_one_in_part() {
         .page;
     for (known, count) in [(Default::default(), 256 * u64::from(SLOTS)), (held, MANY as u64)] {
         let page = scan_queues(&shard.store, 0..SLOTS, &MetaView::default(), &selection, known).unwrap();
-        let listed = page
-            .queues
-            .iter()
-            .map(|it| (it.name.as_str(), it.versions[""].backlog_count, it.is_lower_bound));
+        let listed = page.queues.iter().map(|queue| {
+            (
+                queue.name.as_str(),
+                queue.versions[""].backlog_count,
+                queue.is_lower_bound,
+            )
+        });
         assert_eq!(
             Vec::from_iter(listed),
             [("a", 1, false), ("q", count, true), ("r", 2, false)]
@@ -614,9 +617,9 @@ fn offers_exactly_the_stored_rows() {
                 }
             }
             if round == 40 {
-                shard.begin_epoch()
+                shard.begin_epoch();
             } else {
-                shard.backlog.reoffer()
+                shard.backlog.reoffer();
             }
         }
         assert!(!shard.backlog.is_recovering());

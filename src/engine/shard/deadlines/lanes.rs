@@ -1,8 +1,9 @@
-//! Keeps the near rows of namespaces with many overdue timers apart, so that they do not delay the timers of others.
+//! Keeps a namespace with many overdue timers from delaying the timers of other namespaces.
 //!
 //! # Contract
-//! A *lane* is a set of near rows that is loaded, evicted and fired on its own. All namespaces share the first lane.
-//! Once that is late, the namespace with most of its earliest rows gets a lane of its own, until it has caught up.
+//! A *lane* is a set of upcoming (*near*) deadline rows that is loaded, evicted and fired independently. All namespaces
+//! begin in one shared lane. When that lane falls behind, the namespace that has the most of its earliest rows is moved
+//! to a separate lane until it has caught up.
 
 use std::collections::BTreeMap;
 use std::iter::once;
@@ -102,7 +103,8 @@ impl Lanes {
         }
         // With fewer, the rows are late for another reason, or belong to too many namespaces.
         let count_min = self.shared.rows().len().min(WAKES_MAX) / (NAMESPACES_MAX + 1);
-        if let Some((busiest, _)) = counts.into_iter().filter(|it| it.1 >= count_min).max_by_key(|it| it.1) {
+        let candidates = counts.into_iter().filter(|(_, count)| *count >= count_min);
+        if let Some((busiest, _)) = candidates.max_by_key(|(_, count)| *count) {
             let busiest = busiest.to_owned();
             self.own.push(self.shared.split_off(&busiest));
             self.namespaces.push(busiest);

@@ -1,4 +1,4 @@
-//! The earliest deadline rows, up to a size in bytes.
+//! Holds a shard's earliest deadline rows in memory, up to a size in bytes. Later rows are evicted and reloaded.
 //!
 //! # Contract
 //! A row that was inserted and not removed is either in memory, or at or after the first evicted row of its slot.

@@ -1,6 +1,6 @@
 //! Metrics of activities, including standalone ones: how their attempts start and end.
 //!
-//! An attempt that is retried has no event, so it is recognized by the change of its activity's row.
+//! An attempt that is retried writes no history event, so it is recognized by the change of its activity's row.
 
 use std::collections::BTreeMap;
 
@@ -112,15 +112,13 @@ pub(super) fn record(batch: &mut BatchMetrics, transition: &Transition<'_>, seri
 }
 
 fn record_end(batch: &mut BatchMetrics, transition: &Transition<'_>, series: &StepSeries, ended: &Ended<'_>) {
-    let (
-        namespace,
-        &Ended {
-            run,
-            activity,
-            outcome,
-            is_last,
-        },
-    ) = (transition.namespace, ended);
+    let namespace = transition.namespace;
+    let &Ended {
+        run,
+        activity,
+        outcome,
+        is_last,
+    } = ended;
     let chosen = [
         ("taskqueue", activity.task_queue.as_str()),
         ("workflowType", workflow_type(run)),
@@ -159,11 +157,13 @@ fn record_end(batch: &mut BatchMetrics, transition: &Transition<'_>, series: &St
         return;
     };
     let now = run.virtual_time(transition.now);
-    if let Some(started) = activity.started_time.as_ref().filter(|_| operation != ACTIVITY_TIMEOUT) {
+    if operation != ACTIVITY_TIMEOUT
+        && let Some(started) = &activity.started_time
+    {
         batch.duration(&latencies.attempt, nanos(started), now);
         batch.duration(&latencies.attempt_by_former_name, nanos(started), now);
     }
-    if let Some(scheduled) = activity.first_scheduled_time.as_ref().filter(|_| is_last) {
+    if is_last && let Some(scheduled) = &activity.first_scheduled_time {
         batch.duration(&latencies.total, nanos(scheduled), now);
     }
 }

@@ -100,7 +100,8 @@ fn record_completion(
         let Some(command_type) = same.first().map(Command::command_type) else {
             continue;
         };
-        let ([operation, service], (name, actions)) = (history(COMPLETED), labels_of(command_type));
+        let [operation, service] = history(COMPLETED);
+        let (name, actions) = labels_of(command_type);
         let count = same.len() as u64;
         batch.count(
             &namespace.counter("command", &[operation, service, ("commandType", name)], &[]),

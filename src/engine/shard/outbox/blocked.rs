@@ -1,5 +1,5 @@
-//! Tells the sender of a message that it cannot be delivered. The sender is then listed as stuck, and can withdraw a
-//! start.
+//! Tells an entity that one of its outbox messages cannot be delivered. The sender is then listed as stuck, and can
+//! abort a start.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::shard::mailbox::{Mailbox, ShardMessage};
 
 /// The time between reports. It outlasts an election or a burst of load. Only a quota or a quarantine, which usually
-/// needs an operator, is reported at once.
+/// needs an operator, is reported immediately.
 const INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reports about one message.
@@ -65,11 +65,13 @@ impl<'a> BlockedReports<'a> {
 }
 
 fn obstacle(rejection: &Rejection) -> Obstacle {
-    let detail = rejection
-        .detail
-        .as_ref()
-        .filter(|_| rejection.code == code::RESOURCE_EXHAUSTED);
-    let exhausted = detail.and_then(|detail| ResourceExhaustedFailure::decode(&*detail.value).ok());
+    let exhausted = if rejection.code == code::RESOURCE_EXHAUSTED
+        && let Some(detail) = &rejection.detail
+    {
+        ResourceExhaustedFailure::decode(&*detail.value).ok()
+    } else {
+        None
+    };
     match exhausted.map(|failure| failure.cause()) {
         Some(ResourceExhaustedCause::BusyWorkflow) => Obstacle::Rejected,
         _ if rejection.cause() == Cause::NoRoom => Obstacle::Quota,

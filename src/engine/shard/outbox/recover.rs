@@ -1,20 +1,21 @@
-//! Finds the undelivered messages of earlier epochs while the shard already serves requests.
+//! Finds the undelivered outbox messages in the store after an epoch begins, while the shard already serves requests.
 //!
 //! # Contract
-//! A [`TableScan`] adds the stored messages page by page, all of a sender's at once. Two rules keep their guarantees:
+//! A [`TableScan`] adds the stored messages page by page, with all messages of one sender in the same page. Two rules
+//! keep the messages in order and prevent duplicates:
 //!
-//! - An entity's older messages are queued as soon as it is loaded ([`Outbox::adopt`]), which is before it can send or
-//!   settle any. So a new message never overtakes one that the scan has not reached.
+//! - An entity's older messages are queued as soon as it is loaded ([`Outbox::adopt`]), which is before it can send a
+//!   message or process a reply. So a new message never overtakes one that the scan has not reached.
 //! - A row that was deleted after its page was requested is skipped. Sending it could apply it twice, because its
 //!   receipt is about to be deleted.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::memory::Budget;
 use bristlecone_machine::Entity;
-use bristlecone_proto::Message;
 use bristlecone_proto::entity::Send;
 use bristlecone_runtime::planted;
 use bristlecone_storage::state::keys::{self, Key, Slot};
@@ -23,7 +24,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Outbox;
-use crate::loader::report_undecodable;
+use crate::loader;
 use crate::shard::EntityKey;
 use crate::shard::table_scan::TableScan;
 
@@ -154,10 +155,10 @@ impl OutboxPage {
                 return;
             };
             let sender = EntityKey::new(&namespace.to_string(), &workflow);
-            match Send::decode(value) {
-                Ok(send) => self.sends.push((sender, sequence, send)),
-                Err(error) => {
-                    report_undecodable("outbox", &error);
+            match loader::outbox_message(sequence, value) {
+                Ok(send) => self.sends.push((sender, sequence, Arc::unwrap_or_clone(send))),
+                // The loader has logged the error.
+                Err(_) => {
                     self.corrupt_senders.insert(sender);
                 }
             }
@@ -191,6 +192,7 @@ mod tests {
         let sender = EntityKey::new("n", "sender");
         let send = Send {
             target: Some(EntityKey::new("n", "receiver").to_id()),
+            input: Some(Default::default()),
             ..Send::default()
         };
         for sequence in [1, 2] {
@@ -210,11 +212,7 @@ mod tests {
         let page = outbox.next_page().unwrap().read(&store).unwrap();
 
         // The reply to the first message arrives from the previous epoch, and the sender adds a third.
-        outbox.adopt(
-            &budget,
-            &sender,
-            &crate::loader::entity(&store, 0, &sender.to_id()).unwrap(),
-        );
+        outbox.adopt(&budget, &sender, &loader::entity(&store, 0, &sender.to_id()).unwrap());
         outbox.removed(&sender, 1);
         outbox.added(&sender, 3, send);
         assert!(outbox.add_page(&budget, page).is_empty() && outbox.recovery.is_none());

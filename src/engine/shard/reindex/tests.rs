@@ -112,7 +112,7 @@ fn stored() -> ModelStore {
             .expect("read")
             .expect("the run exists");
         write(&store, |batch| {
-            index::write(slot(), NAMESPACE, run_id, None, Some(&record), batch)
+            index::write(slot(), NAMESPACE, run_id, None, Some(&record), batch);
         });
     }
     store
@@ -170,7 +170,7 @@ fn assert_found_and_reindexed(corrupt: impl FnOnce(&ModelStore, &mut BatchBuilde
         }
     });
     write(&store, |batch| {
-        reindex::counts(&store, slot(), NAMESPACE, batch).expect("recount succeeds")
+        reindex::counts(&store, slot(), NAMESPACE, batch).expect("recount succeeds");
     });
     assert_eq!(
         run_audit(&store),
@@ -401,10 +401,10 @@ fn attributes_older_runs_after_the_latest_is_deleted() {
     let found = run_audit(&store);
     assert_eq!(found.suspects.len(), 1);
     write(&store, |batch| {
-        reindex::record(&store, slot(), &found.suspects[0], batch).expect("reindex succeeds")
+        reindex::record(&store, slot(), &found.suspects[0], batch).expect("reindex succeeds");
     });
     write(&store, |batch| {
-        reindex::counts(&store, slot(), NAMESPACE, batch).expect("recount succeeds")
+        reindex::counts(&store, slot(), NAMESPACE, batch).expect("recount succeeds");
     });
     assert_eq!(hash(&store), intact);
 }

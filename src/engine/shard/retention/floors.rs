@@ -1,11 +1,13 @@
-//! Remembers where the runs of each index begin, so that a sweep does not pass the tombstones of earlier purges.
+//! Remembers the earliest close time in each visibility index, so that a retention sweep can start there instead of
+//! scanning the RocksDB tombstones that earlier purges left.
 //!
 //! # Contract
 //! The *floor* of a namespace's index is a time before which none of its runs in the shard has closed. A sweep that has
 //! read the index in every slot finds the next floor. A run that is written meanwhile lowers all floors to its close
 //! time. The floors are dropped from time to time, because a rebuild of the index may add rows below them.
 //!
-//! An expired run that cannot be purged holds its floor down. Sweeps then pass the later tombstones until a compaction.
+//! An expired run that cannot be purged keeps the floor from advancing. Sweeps then have to scan the later tombstones
+//! until a compaction.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -104,7 +106,7 @@ impl FloorTracker {
     /// Adds the floors that a page has found.
     pub fn add(&mut self, page: Floors) {
         for (namespace_id, (policy, times)) in page.0 {
-            // A namespace that does not fit now never fits in this sweep, so no floor lacks a slot.
+            // A namespace that does not fit now never fits in this sweep, so every floor covers all slots.
             if self.found.0.len() < NAMESPACES_MAX || self.found.0.contains_key(&namespace_id) {
                 self.found.merge(&namespace_id, policy, times);
             }

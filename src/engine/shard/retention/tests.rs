@@ -120,7 +120,7 @@ fn runs_that_are_kept_for_longer_cost_nothing_unless_they_skipped_time() {
             );
             found.extend(swept.expired.into_iter().map(|expired| expired.run_id));
             after = swept.next;
-            pages = pages + 1;
+            pages += 1;
         }
         found.sort();
         assert_eq!(

@@ -1,4 +1,5 @@
-//! Adds up counts, and serves those that need neither a plan nor records.
+//! Accumulates the result of a count query. Also answers the counts that need no search plan, from the stored counters
+//! or from the index of stuck runs.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -50,13 +51,15 @@ impl Counts {
 
     pub fn add_record(&mut self, filter: &Filter, run: &Visibility) {
         self.add(Some(run.status()), 1);
+        if filter.group_by != Some(GroupBy::Stuck) {
+            return;
+        }
+
         let fields = run
             .search_attributes
             .as_ref()
             .map(|attributes| &attributes.indexed_fields);
-        let reasons = fields
-            .and_then(|fields| fields.get(STUCK))
-            .filter(|_| filter.group_by == Some(GroupBy::Stuck));
+        let reasons = fields.and_then(|fields| fields.get(STUCK));
         for reason in reasons
             .map(|reasons| decode_payload(reasons, Kind::KeywordList))
             .unwrap_or_default()

@@ -1,16 +1,20 @@
 //! Tests runs against a filter without reading their records.
 //!
 //! # Contract
-//! An index row shows its run's id, times and one value. That decides some tests. A count can decide most others by
-//! *intersection*: it reads from a test's own index which runs of the slot pass it. It does so only once that is
-//! cheaper than reading the records of the undecided runs. Every answer is either unknown, or that of the record.
+//! The key of an index row contains the run's id, its start and close times, and one attribute value. This is enough to
+//! evaluate some of the filter's comparisons. A count can evaluate most other comparisons by *intersection*: it reads
+//! the index of the compared attribute, to find the slot's runs that pass. It does so only when that is cheaper than
+//! reading the records of the undecided runs.
+//!
+//! The result is either "unknown", or the same as if the filter had been evaluated on the run's record.
 
 use std::ops::ControlFlow;
 
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 use bristlecone_query as query;
 use bristlecone_query::{
-    Access, CLOSED_STATUSES, Check, Condition, Filter, OPEN_STATUSES, Probe, Value, WAITING_FOR, all_true, any_true,
+    Access, CLOSED_STATUSES, Check, Condition, Filter, IndexProbe, OPEN_STATUSES, Value, WAITING_FOR, all_true,
+    any_true,
 };
 use bristlecone_storage::state::keys::{Attribute, Id, IndexValue, Key, OPEN, Slot};
 use bristlecone_storage::state::{Cursor, Direction};
@@ -86,8 +90,7 @@ impl<'a> KeyFilter<'a> {
             index_version,
         };
         for status in CLOSED_STATUSES.into_iter().chain([Status::Paused]) {
-            let is_indexed = status != Status::Paused || index_version >= 1;
-            let probes = is_indexed.then(|| vec![Probe::Is(Value::Status(status))]);
+            let probes = Some(vec![IndexProbe::Is(Value::Status(status))]);
             let mut add = || tests.add("ExecutionStatus", Kind::Keyword, &Check::Present, probes.clone());
             let test = (status != Status::Completed).then(&mut add);
             tests.statuses.push((status, query::status_name(status), test));
@@ -166,7 +169,11 @@ impl<'a> Tests<'a> {
         };
         let mut indexed = |check: &'a Check| {
             let is_short = !matches!(check, Check::In(values) if values.len() > VALUES_MAX);
-            let probes = is_short.then(|| attribute.probes(check, self.index_version)).flatten();
+            let probes = if is_short {
+                attribute.probes(check, self.index_version)
+            } else {
+                None
+            };
             Node::Indexed(self.add(&attribute.name, attribute.kind, check, probes))
         };
         match attribute.name.as_str() {
@@ -187,7 +194,7 @@ impl<'a> Tests<'a> {
         }
     }
 
-    fn add(&mut self, name: &'a str, kind: Kind, check: &'a Check, probes: Option<Vec<Probe>>) -> usize {
+    fn add(&mut self, name: &'a str, kind: Kind, check: &'a Check, probes: Option<Vec<IndexProbe>>) -> usize {
         let access = |probe| Access::Index {
             name: name.to_owned(),
             probe,
@@ -215,7 +222,7 @@ impl<'a> Tests<'a> {
         else {
             return None;
         };
-        // These rows are of closed runs, but lack the close time.
+        // These rows belong to closed runs, but do not contain the close time.
         let has_close = *attribute != Attribute::StatusByStart;
         let is_open = has_close && *close == OPEN;
         match node {

@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use bristlecone_query::{Access, Probe, Value};
+use bristlecone_query::{Access, IndexProbe, Value};
 use bristlecone_storage::state::keys::{self, Slot};
 use bristlecone_storage::state::{Cursor, Direction, KeyRange};
 
@@ -55,7 +55,7 @@ impl Lookup {
         }
         let groups_ids = plan.iter().filter_map(workflow_id).count() > SHORT_ID_LIST;
         for (at, access) in plan.iter().enumerate() {
-            if let Some(id) = workflow_id(access).filter(|_| groups_ids) {
+            if groups_ids && let Some(id) = workflow_id(access) {
                 lookup.ids.entry(keys::slot_of(namespace_id, id)).or_default().push(at);
                 continue;
             }
@@ -133,7 +133,7 @@ fn workflow_id(access: &Access) -> Option<&str> {
     match access {
         Access::Index {
             name,
-            probe: Probe::Is(Value::Text(id)),
+            probe: IndexProbe::Is(Value::Text(id)),
         } if name == "WorkflowId" => Some(id),
         _ => None,
     }

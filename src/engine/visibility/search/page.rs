@@ -135,9 +135,11 @@ impl Page {
     }
 
     fn bound(&self) -> Option<&[u8]> {
-        let last = self.rows.last_key_value().filter(|_| self.rows.len() >= self.rows_max);
-        last.map(|(key, _)| key)
-            .or(self.end.as_ref().map(|(key, _)| key))
-            .map(Vec::as_slice)
+        if self.rows.len() >= self.rows_max
+            && let Some((last_key, _)) = self.rows.last_key_value()
+        {
+            return Some(last_key);
+        }
+        self.end.as_ref().map(|(key, _)| key.as_slice())
     }
 }

@@ -1,4 +1,4 @@
-//! Turns a plan into key ranges, and tells from an index row where its run sorts.
+//! Converts a search plan into ranges of storage keys, and derives a run's sort position from its index row.
 //!
 //! # Contract
 //! A sort key consists of the values of the `ORDER BY` attributes, followed by the close time, start time and run id in
@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use bristlecone_proto::node::VisibilityQuery;
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 use bristlecone_query::{
-    ALL_TIMES, Access, Bounds, CLOSED_STATUSES, Filter, OPEN_STATUSES, Probe, Sort, Times, Value, WAITING_FOR,
+    ALL_TIMES, Access, Bounds, CLOSED_STATUSES, Filter, IndexProbe, OPEN_STATUSES, Sort, Times, Value, WAITING_FOR,
     index_value, overlap,
 };
 use bristlecone_storage::state::keys::{self, Attribute, Double, Id, IndexValue, Key, OPEN, Part, Slot, Text};
@@ -111,7 +111,7 @@ impl<'a> Ranges<'a> {
     pub fn new(filter: &'a Filter, list: &'a VisibilityQuery) -> Self {
         Self {
             namespace_id: &list.namespace_id,
-            first: filter.order_by.first().filter(|_| !list.count_only),
+            first: if list.count_only { None } else { filter.order_by.first() },
             has_further_keys: filter.order_by.len() > 1,
             after: &list.after,
             bounds: Bounds::of(filter.condition.as_ref()),
@@ -250,12 +250,19 @@ impl<'a> Ranges<'a> {
 
     /// Returns the ranges of one value, for the open runs that started and the closed runs that closed at these times.
     fn of_value(&self, of: &Indexed<'_>, lead: Lead, open: Option<Times>, closed: Option<Times>) -> Vec<Rows> {
-        let (Indexed { slot, attribute, value }, namespace_id) = (*of, self.namespace_id);
-        let open = open
-            .filter(|_| self.bounds.allows(&OPEN_STATUSES))
-            .map(|times| overlap(times, self.bounds.start));
-        let closed = closed.filter(|_| self.bounds.allows(&CLOSED_STATUSES));
-        let closed = closed.map(|times| overlap(overlap(times, self.bounds.close), CLOSED));
+        let Indexed { slot, attribute, value } = *of;
+        let namespace_id = self.namespace_id;
+        let open = match open {
+            Some(times) if self.bounds.allows(&OPEN_STATUSES) => Some(overlap(times, self.bounds.start)),
+            _ => None,
+        };
+        let closed = match closed {
+            Some(times) if self.bounds.allows(&CLOSED_STATUSES) => {
+                Some(overlap(overlap(times, self.bounds.close), CLOSED))
+            }
+            _ => None,
+        };
+
         let started = |(from, to)| keys::index_started(slot, namespace_id, attribute, value, from, to);
         let ended = |(from, to)| keys::index_closed(slot, namespace_id, attribute, value, from, to);
         let with_lead = |lead: &Lead, range: KeyRange| match lead {
@@ -338,7 +345,7 @@ impl<'a> Ranges<'a> {
         }]
     }
 
-    fn of_probe(&self, slot: Slot, attribute: &Attribute<'_>, probe: &Probe) -> Vec<Rows> {
+    fn of_probe(&self, slot: Slot, attribute: &Attribute<'_>, probe: &IndexProbe) -> Vec<Rows> {
         let namespace_id = self.namespace_id;
         let of = |value: &IndexValue<'_>| keys::index_of(slot, namespace_id, attribute, value);
         let one = |value: &IndexValue<'_>, lead| {
@@ -350,11 +357,11 @@ impl<'a> Ranges<'a> {
             )
         };
         let range = match probe {
-            Probe::Is(value) => {
+            IndexProbe::Is(value) => {
                 let value = index_value(value.clone());
                 return one(&value, self.lead_of_value(Some(&value)));
             }
-            Probe::Word(word) => {
+            IndexProbe::Word(word) => {
                 return one(
                     &IndexValue::Word {
                         value: Text::from(word),
@@ -362,8 +369,8 @@ impl<'a> Ranges<'a> {
                     self.lead_of_value(None),
                 );
             }
-            Probe::Several => return one(&IndexValue::Absent, Lead::Unknown),
-            Probe::Words { first, last } => {
+            IndexProbe::Several => return one(&IndexValue::Absent, Lead::Unknown),
+            IndexProbe::Words { first, last } => {
                 let word = |value: &str| {
                     of(&IndexValue::Word {
                         value: Text::from(value),
@@ -371,8 +378,8 @@ impl<'a> Ranges<'a> {
                 };
                 KeyRange::new(word(first).start, word(&format!("{last}{}", char::MAX)).end)
             }
-            Probe::StartsWith(start) => keys::index_starting(slot, namespace_id, attribute, start),
-            Probe::Except(values) => {
+            IndexProbe::StartsWith(start) => keys::index_starting(slot, namespace_id, attribute, start),
+            IndexProbe::Except(values) => {
                 let KeyRange { mut start, end } = keys::index(slot, namespace_id, attribute);
                 let skipped = values.iter().map(|value| {
                     of(&IndexValue::Keyword {
@@ -383,8 +390,8 @@ impl<'a> Ranges<'a> {
                 let gap = |skipped: KeyRange| KeyRange::new(std::mem::replace(&mut start, skipped.end), skipped.start);
                 return gaps.map(gap).map(|range| self.across_values(range)).collect();
             }
-            Probe::Present => keys::index(slot, namespace_id, attribute),
-            Probe::Between(kind, from, to) => {
+            IndexProbe::Present => keys::index(slot, namespace_id, attribute),
+            IndexProbe::Between(kind, from, to) => {
                 let all = all_of_kind(slot, namespace_id, attribute, *kind);
                 let start = from.clone().map_or(all.start, |from| of(&index_value(from)).start);
                 let end = to.clone().map_or(all.end, |to| of(&index_value(to)).end);
@@ -460,9 +467,9 @@ impl<'a> Ranges<'a> {
         {
             let shown = KeyRange::one(key(shown.into_owned()));
             if self.is_descending() {
-                uuids.end = shown.end
+                uuids.end = shown.end;
             } else {
-                uuids.start = shown.start
+                uuids.start = shown.start;
             }
         }
         let walk = Walk::ByLead(if self.is_descending() {
@@ -518,7 +525,7 @@ pub(super) fn may_repeat(plan: &[Access]) -> bool {
             Access::Closed(_) => bits(&CLOSED_STATUSES),
             Access::Started(Some(status), _)
             | Access::Index {
-                probe: Probe::Is(Value::Status(status)),
+                probe: IndexProbe::Is(Value::Status(status)),
                 ..
             } => bits(&[*status]),
             Access::Index { name, probe } if name == WAITING_FOR || is_range_of_list(name, probe) => return true,
@@ -531,8 +538,9 @@ pub(super) fn may_repeat(plan: &[Access]) -> bool {
 }
 
 /// Returns whether `probe` spans values of an attribute that can have several.
-fn is_range_of_list(name: &str, probe: &Probe) -> bool {
-    matches!(index::attribute(name), Attribute::Named { .. }) && !matches!(probe, Probe::Is(_) | Probe::Word(_))
+fn is_range_of_list(name: &str, probe: &IndexProbe) -> bool {
+    matches!(index::attribute(name), Attribute::Named { .. })
+        && !matches!(probe, IndexProbe::Is(_) | IndexProbe::Word(_))
 }
 
 /// Returns whether the rows of `value` are in the order of their sort keys. Those of -0.0 are apart from those of 0.0,

@@ -7,7 +7,7 @@ use bristlecone_proto::node::{Scan, ScanPosition};
 use bristlecone_proto::temporal::api::common::v1::{Payload, SearchAttributes};
 use bristlecone_proto::temporal::api::enums::v1::{IndexedValueType as Kind, WorkflowExecutionStatus as Status};
 use bristlecone_proto::time::timestamp;
-use bristlecone_query::{ALL_TIMES, INDEX_VERSION, NAMESPACE_DIVISION, Probe, Value, status_name};
+use bristlecone_query::{ALL_TIMES, INDEX_VERSION, IndexProbe, NAMESPACE_DIVISION, Value, status_name};
 use bristlecone_storage::state::{BatchBuilder, RocksOptions, RocksStore, StateStore};
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -321,8 +321,10 @@ fn list_all(store: &dyn StateStore, filter: &Filter, mut list: VisibilityQuery, 
     loop {
         let page = run_plan(store, filter, &list, plan);
         assert!(page.rows.len() <= list.page_size as usize);
-        let last = page.rows.last().filter(|_| page.rows.len() == list.page_size as usize);
-        let next = last.map_or(page.horizon, |last| last.sort_key.clone());
+        let next = match page.rows.last() {
+            Some(last) if page.rows.len() == list.page_size as usize => last.sort_key.clone(),
+            _ => page.horizon,
+        };
         found.extend(
             page.rows
                 .into_iter()
@@ -352,20 +354,6 @@ fn run_plan(store: &dyn StateStore, filter: &Filter, list: &VisibilityQuery, pla
 /// Returns the plans of a list or count, and `None` for the one that the search chooses.
 fn all_plans(filter: &Filter, list: &VisibilityQuery) -> Vec<Option<Plan>> {
     Plan::all(filter, list).into_iter().map(Some).chain([None]).collect()
-}
-
-/// Deletes the newer index rows of every second run, as if they were still being built.
-fn unbuild(store: &RocksStore, runs: &[Visibility]) {
-    let mut batch = BatchBuilder::new();
-    for (at, run) in runs.iter().enumerate().filter(|(at, _)| at % 8 < 4) {
-        let older = index::index_rows_up_to(0, NAMESPACE, &run.run_id, run);
-        for row in index::index_rows(NAMESPACE, &run.run_id, run).difference(&older) {
-            batch.single_delete(&row.encode(SLOTS.start + Slot::try_from(at).expect("few") % 4));
-        }
-    }
-    store
-        .write(&[batch.finish().expect("a small batch")])
-        .expect("write succeeds");
 }
 
 fn fill(runs: &[Visibility]) -> RocksStore {
@@ -424,13 +412,8 @@ proptest! {
             (query(), proptest::sample::select(ORDERS), 1..9_u32, prop_oneof![Just(0), 1..100_u64]),
             12,
         ),
-        is_built in proptest::bool::weighted(0.8),
     ) {
         let store = fill(&runs);
-        let index_version = if is_built { INDEX_VERSION } else { 0 };
-        if !is_built {
-            unbuild(&store, &runs);
-        }
         for (query, order, page_size, range_cost_max) in queries {
             let filter = Filter::parse(&format!("{query} {order}"), &custom()).expect("a valid query");
             let mut expected: Vec<&Visibility> = runs.iter().filter(|run| filter.matches(run)).collect();
@@ -440,7 +423,7 @@ proptest! {
             for run in &expected {
                 *groups.entry(status_name(run.status())).or_insert(0) += 1;
             }
-            let count = VisibilityQuery { index_version, ..list(&filter, 0, Bytes::new(), true) };
+            let count = list(&filter, 0, Bytes::new(), true);
             let grouped = Filter { group_by: Some(GroupBy::Status), ..filter.clone() };
             for plan in all_plans(&filter, &count) {
                 let total = run_plan(&store, &filter, &count, plan.as_ref()).count;
@@ -449,7 +432,7 @@ proptest! {
                 prop_assert_eq!((counted.count, &counted.groups), (total, &groups), "{} by {:?}", query, plan);
             }
 
-            let list = VisibilityQuery { index_version, range_cost_max, ..list(&filter, page_size, Bytes::new(), false) };
+            let list = VisibilityQuery { range_cost_max, ..list(&filter, page_size, Bytes::new(), false) };
             let expected: Vec<String> = expected.iter().map(|run| run.run_id.clone()).collect();
             for plan in all_plans(&filter, &list) {
                 let found = list_all(&store, &filter, list.clone(), plan.as_ref());
@@ -667,10 +650,10 @@ fn large_rows_end_a_page_early_and_none_is_lost() {
             let page = run_search(&store, &filter, &list(&filter, 100, after, false));
             assert!(page.rows.len() == 1 || page.encoded_len() < PAGE_BYTES_MAX, "{order}");
             found.extend(page.rows.iter().map(|row| row.sort_key.to_vec()));
-            let Some(last) = page.rows.last().filter(|_| page.is_truncated) else {
-                break;
-            };
-            after = last.sort_key.clone();
+            match page.rows.last() {
+                Some(last) if page.is_truncated => after = last.sort_key.clone(),
+                _ => break,
+            }
         }
         let expected: BTreeSet<_> = runs.iter().map(|run| sort_key(&filter, run)).collect();
         assert_eq!(found, Vec::from_iter(expected), "{order}");
@@ -703,7 +686,7 @@ fn chooses_the_cheapest_plan() {
     };
     let index = |name: &str, value| Access::Index {
         name: name.into(),
-        probe: Probe::Is(value),
+        probe: IndexProbe::Is(value),
     };
     let rare = index("Color", Value::Text("rare".into()));
     assert_eq!(

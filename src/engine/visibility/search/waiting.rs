@@ -1,9 +1,9 @@
 //! Derives the search attribute [`WAITING_FOR`] from task rows while a query runs.
 //!
 //! # Contract
-//! Storing the attribute would rewrite a run's visibility rows twice for each of its tasks. The task rows already are
-//! an index from a queue to the runs that wait for it, in the same slots and the same view of the store. A search reads
-//! only the rows of the queues that its filter names, and holds those of one slot at a time.
+//! The attribute is not stored, because that would rewrite a run's visibility rows twice for each of its tasks. The
+//! task rows already map each queue to the runs that wait for it, and they are in the same slots and the same view of
+//! the store. A search reads only the task rows of the queues that its filter names, one slot at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -14,7 +14,7 @@ use bristlecone_machine::versioning::Route;
 use bristlecone_machine::{Entity, Run, run_visibility, waiting_tasks};
 use bristlecone_proto::node::TaskKind;
 use bristlecone_proto::record::Visibility;
-use bristlecone_query::{Filter, Probe, Value, WAITING_FOR, routed_value, split_routed_value};
+use bristlecone_query::{Filter, IndexProbe, Value, WAITING_FOR, routed_value, split_routed_value};
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Direction, KeyRange, Read};
 
@@ -59,7 +59,7 @@ pub fn matches_run(filter: &Filter, entity: &Entity, run: &Run, meta: &MetaView)
 
 /// The runs of one slot that wait for the queues which a filter names.
 pub(super) struct Waiting<'a> {
-    probes: Vec<Probe>,
+    probes: Vec<IndexProbe>,
     /// Decides which version a task goes to. Set only if the filter asks for that.
     routing: Option<&'a MetaView>,
     slot: Option<Slot>,
@@ -69,9 +69,12 @@ pub(super) struct Waiting<'a> {
 impl<'a> Waiting<'a> {
     pub(super) fn new(filter: &Filter, routing: Option<&'a MetaView>) -> Self {
         let probes = filter.probes_of(WAITING_FOR);
-        let is_routed = |probe: &Probe| matches!(probe, Probe::Is(Value::Text(it)) if split_routed_value(it).is_some());
+        let is_routed = |probe: &IndexProbe| match probe {
+            IndexProbe::Is(Value::Text(value)) => split_routed_value(value).is_some(),
+            _ => false,
+        };
         Self {
-            routing: routing.filter(|_| probes.iter().any(is_routed)),
+            routing: if probes.iter().any(is_routed) { routing } else { None },
             probes,
             slot: None,
             values: BTreeMap::new(),
@@ -80,7 +83,9 @@ impl<'a> Waiting<'a> {
 
     /// Removes the internal values from a record that is about to be returned.
     pub(super) fn hide_routes(&self, run: &mut Visibility) {
-        if let Some(attributes) = run.search_attributes.as_mut().filter(|_| self.routing.is_some()) {
+        if self.routing.is_some()
+            && let Some(attributes) = &mut run.search_attributes
+        {
             attributes.indexed_fields.remove(WAITING_FOR);
         }
     }
@@ -147,8 +152,8 @@ impl<'a> Waiting<'a> {
 }
 
 /// Returns the task rows that stand for the index rows of `probe`, or `None` if its value names no kind of task.
-pub(super) fn task_rows(slot: Slot, namespace_id: &str, probe: &Probe) -> Option<KeyRange> {
-    let Probe::Is(Value::Text(value)) = probe else {
+pub(super) fn task_rows(slot: Slot, namespace_id: &str, probe: &IndexProbe) -> Option<KeyRange> {
+    let IndexProbe::Is(Value::Text(value)) = probe else {
         return Some(keys::namespace_tasks(slot, namespace_id, None));
     };
     let (kind, queue) = queue_of_value(split_routed_value(value).map_or(value.as_str(), |(_, queue)| queue))?;

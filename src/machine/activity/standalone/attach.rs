@@ -36,7 +36,7 @@ pub(crate) fn attach(mut draft: Draft<'_>, run_id: &str, request: Attachment<'_>
         .head
         .standalone
         .iter()
-        .flat_map(|it| &it.link_request_ids)
+        .flat_map(|standalone| &standalone.link_request_ids)
         .any(|id| id == request.request_id);
     let new_links = if options.attach_links && !is_retry {
         request.links

@@ -33,8 +33,12 @@ pub(crate) fn describe(draft: Draft<'_>, request: &DescribeActivityExecutionRequ
     let response = DescribeActivityExecutionResponse {
         run_id: run_id.clone(),
         info: Some(info(draft.id(), run, request, draft.now())),
-        input: run.started.input.clone().filter(|_| request.include_input),
-        outcome: outcome(run).filter(|_| request.include_outcome),
+        input: if request.include_input {
+            run.started.input.clone()
+        } else {
+            None
+        },
+        outcome: if request.include_outcome { outcome(run) } else { None },
         callbacks: callbacks(&draft, &run_id),
         ..DescribeActivityExecutionResponse::default()
     };
@@ -55,7 +59,10 @@ fn callbacks(draft: &Draft<'_>, run_id: &str) -> Vec<CallbackInfo> {
 
 /// Returns the run's result or failure, or `None` while it is open.
 fn outcome(run: &Run) -> Option<ActivityExecutionOutcome> {
-    let stored = run.head.standalone.as_deref().filter(|_| !run.is_running())?;
+    if run.is_running() {
+        return None;
+    }
+    let stored = run.head.standalone.as_deref()?;
     let value = match (&stored.result, &stored.failure) {
         (Some(result), _) => Value::Result(result.clone()),
         (None, Some(failure)) => Value::Failure(failure.clone()),
@@ -113,10 +120,11 @@ fn info(
         start_to_close_timeout: activity.start_to_close_timeout,
         heartbeat_timeout: activity.heartbeat_timeout,
         retry_policy: activity.retry_policy.clone(),
-        heartbeat_details: activity
-            .heartbeat_details
-            .clone()
-            .filter(|_| request.include_heartbeat_details),
+        heartbeat_details: if request.include_heartbeat_details {
+            activity.heartbeat_details.clone()
+        } else {
+            None
+        },
         last_heartbeat_time: activity.last_heartbeat_time,
         last_started_time: activity.started_time.or(stored.last_started_time),
         attempt: activity.attempt.max(1),
@@ -124,7 +132,11 @@ fn info(
         schedule_time: Some(timestamp(run.start_time)),
         expiration_time: (to_close > 0).then(|| timestamp(first.saturating_add(to_close))),
         close_time: close.copied(),
-        last_failure: activity.last_failure.clone().filter(|_| request.include_last_failure),
+        last_failure: if request.include_last_failure {
+            activity.last_failure.clone()
+        } else {
+            None
+        },
         last_worker_identity: worker.clone(),
         current_retry_interval: next_attempt.and(activity.current_retry_interval),
         last_attempt_complete_time: activity.last_attempt_complete_time,
@@ -155,9 +167,9 @@ fn info(
 }
 
 fn resolved(principal: Option<&Principal>) -> Option<ResolvedPrincipal> {
-    principal.map(|it| ResolvedPrincipal {
-        r#type: it.r#type.clone(),
-        name_at_write_time: it.name.clone(),
+    principal.map(|principal| ResolvedPrincipal {
+        r#type: principal.r#type.clone(),
+        name_at_write_time: principal.name.clone(),
     })
 }
 

@@ -3,7 +3,6 @@
 use alloc::format;
 
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::record;
 use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
@@ -13,6 +12,7 @@ use bristlecone_proto::temporal::api::history::v1::{
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteActivityExecutionRequest, RequestCancelActivityExecutionRequest, TerminateActivityExecutionRequest,
 };
+use bristlecone_proto::{camel, record};
 
 use super::{SCHEDULED_EVENT_ID, find, latest, operator};
 use crate::activity::is_started;
@@ -146,7 +146,7 @@ fn stored(run: &Run) -> Option<&record::Standalone> {
 }
 
 fn invalid_transition(run: &Run) -> Rejection {
-    let state = crate::workflow::command::camel(
+    let state = camel(
         run.head
             .status()
             .as_str_name()

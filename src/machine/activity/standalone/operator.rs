@@ -12,9 +12,9 @@
 //! | reset requested | – | – | – | – | attempt 1: scheduled, or paused |
 //! | cancel requested | – | – | – | – | closed |
 //!
-//! No command ends a running attempt: its worker learns of it from a heartbeat. A pause stops only the
-//! schedule-to-start timeout. A retry of the latest command of each kind succeeds without effect, whatever the state is
-//! by then. The frontend has validated the requests with [`crate::validate::activity_command`].
+//! No command ends a running attempt: the worker learns of the command from a heartbeat response. A pause stops only
+//! the schedule-to-start timeout. A retry of the latest command of each kind succeeds without effect, whatever the
+//! state is by then. The frontend has validated the requests with [`crate::validate::activity_command`].
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -292,15 +292,20 @@ fn updated_options(
         .activities
         .get(&SCHEDULED_EVENT_ID)
         .zip(run.head.standalone.as_deref());
-    let Some((activity, stored)) = pending.filter(|_| !matches!(state, State::CancelRequested | State::ResetRequested))
-    else {
-        return Err(reply::failed_precondition(format!(
-            "Cannot update options for activity in state {state:?}"
-        )));
+    let (activity, stored) = match pending {
+        Some(pending) if !matches!(state, State::CancelRequested | State::ResetRequested) => pending,
+        _ => {
+            return Err(reply::failed_precondition(format!(
+                "Cannot update options for activity in state {state:?}"
+            )));
+        }
     };
-    let Some(given) = request.activity_options.as_ref().filter(|_| !request.restore_original) else {
-        return Ok(original_options(activity, stored));
+
+    let given = match &request.activity_options {
+        Some(given) if !request.restore_original => given,
+        _ => return Ok(original_options(activity, stored)),
     };
+
     let paths = options::paths(request.update_mask.as_ref());
     let mut updated = merge(activity, stored, given, &paths, limits).map_err(reply::invalid_argument)?;
     if paths.contains("startDelay") {
@@ -378,7 +383,7 @@ fn original_options(activity: &Activity, stored: &Standalone) -> ActivityOptions
 fn options_reply(run: &Run) -> Reply {
     let mut options = latest(run)
         .zip(run.head.standalone.as_deref())
-        .map(|(it, stored)| all_options(it, stored));
+        .map(|(activity, stored)| all_options(activity, stored));
     if let Some(queue) = options.as_mut().and_then(|options| options.task_queue.as_mut()) {
         queue.set_kind(TaskQueueKind::Normal);
     }

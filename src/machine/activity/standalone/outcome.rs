@@ -1,4 +1,6 @@
-//! Closes the run of a standalone activity on the event that would close a workflow's activity.
+//! Records the outcome of a standalone activity. The shared activity code adds a closing event, as it does in a
+//! workflow. A standalone activity does not store that event: this module stores the outcome and closes the run
+//! instead.
 
 use alloc::string::String;
 

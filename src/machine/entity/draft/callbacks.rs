@@ -1,4 +1,5 @@
-//! Changes an entity's due callbacks, and derives their rows.
+//! The draft's methods for callbacks that are due for delivery: changing them, and computing the rows to write for
+//! them. `callback.rs` describes a callback's states.
 
 use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
@@ -59,7 +60,11 @@ impl Draft<'_> {
         for ((run_id, number), before, now) in due.changes() {
             let call = |row: &record::Callback| callback::pending_call(run_id, *number, row);
             calls::change(before.and_then(call), now.and_then(call), rows);
-            released.extend(before.filter(|_| now.is_none()).map(|row| (run_id, row.result)));
+            if now.is_none()
+                && let Some(removed) = before
+            {
+                released.insert((run_id, removed.result));
+            }
         }
         for ((run_id, _), row) in due.iter() {
             if released.is_empty() {

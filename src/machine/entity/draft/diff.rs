@@ -55,8 +55,16 @@ impl Draft<'_> {
                 record.is_test_format = self.ctx.has_feature(Feature::TestOnly);
             }
             rows.push(Row::Entity(self.entity.record.clone()));
-            let [before, marker] =
-                [&self.before.record, &self.entity.record].map(|it| it.as_ref()?.dirty_marker.as_ref());
+            let before = self
+                .before
+                .record
+                .as_ref()
+                .and_then(|record| record.dirty_marker.as_ref());
+            let marker = self
+                .entity
+                .record
+                .as_ref()
+                .and_then(|record| record.dirty_marker.as_ref());
             rows.extend((before != marker).then(|| Row::DirtyMarker(marker.cloned())));
         }
         if self.drops_run_counts {
@@ -140,12 +148,17 @@ impl Draft<'_> {
         change = change - self.before.record.as_ref().map(Usage::of_entity).unwrap_or_default();
         let before = self.before.schedule.as_ref();
         if let Some(now) = &mut self.entity.schedule
-            && before
-                .is_none_or(|it| (&it.head, &it.result, &it.definition) != (&now.head, &now.result, &now.definition))
+            && before.is_none_or(|old| {
+                (&old.head, &old.result, &old.definition) != (&now.head, &now.result, &now.definition)
+            })
         {
             now.head.counted_bytes = usage::schedule_bytes(now);
         }
-        let of = |schedule: Option<&Schedule>| schedule.map(|it| Usage::of_schedule(&it.head)).unwrap_or_default();
+        let of = |schedule: Option<&Schedule>| {
+            schedule
+                .map(|schedule| Usage::of_schedule(&schedule.head))
+                .unwrap_or_default()
+        };
         change + of(self.entity.schedule.as_ref()) - of(before)
     }
 

@@ -1,4 +1,5 @@
-//! Writes an imported run; see `import.rs`.
+//! The draft's methods with which `import.rs` appends an imported run's events, makes the run visible and ends the
+//! step.
 
 use alloc::vec::Vec;
 
@@ -40,8 +41,8 @@ impl Draft<'_> {
         let previous = self
             .entity
             .current()
-            .filter(|it| it.started.first_execution_run_id == first_run_id);
-        let follows_parent = is_current && previous.is_some_and(|it| it.head.is_parent);
+            .filter(|current| current.started.first_execution_run_id == first_run_id);
+        let follows_parent = is_current && previous.is_some_and(|previous| previous.head.is_parent);
         let head = &mut self.run_mut(run_id).head;
         head.is_staged = false;
         head.is_parent |= follows_parent;

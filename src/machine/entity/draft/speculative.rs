@@ -45,12 +45,10 @@ impl Draft<'_> {
         let limits = self.ctx().limits;
         let run = self.run(run_id);
         let queue = current_queue(run);
-        let sticky = run
-            .head
-            .sticky
-            .as_ref()
-            .filter(|_| queue.kind() == TaskQueueKind::Sticky);
-        let wait = sticky.and_then(|sticky| sticky.schedule_to_start_timeout);
+        let wait = match &run.head.sticky {
+            Some(sticky) if queue.kind() == TaskQueueKind::Sticky => sticky.schedule_to_start_timeout,
+            _ => None,
+        };
         let wait = wait.unwrap_or_else(|| duration(limits.speculative_wait_ms_max.saturating_mul(NANOS_PER_MS)));
         let task = record::WorkflowTask {
             scheduled_event_id: run.head.next_event_id,

@@ -1,4 +1,5 @@
-//! Changes, publishes and discards the staged run; see `entity/staging.rs`.
+//! The draft's methods that change, publish and discard a *staged* run: a large run that is written in several steps,
+//! and is invisible until it is published. See `entity/staging.rs`.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -52,7 +53,8 @@ impl Draft<'_> {
     pub fn open_hidden(&mut self, run_id: &str, first_event: Option<&HistoryEvent>) -> Result<(), Rejection> {
         let run = first_event.and_then(|event| fold::start::run(run_id, event, self.ctx.limits));
         let run = run.filter(|run| run.started.workflow_id == self.entity.id.encoded_id);
-        let mut run = run.ok_or_else(|| reply::invalid_argument("the history does not start this workflow"))?;
+        let mut run = run
+            .ok_or_else(|| reply::invalid_argument("the history does not begin with this workflow's started event"))?;
         run.head.namespace_id.clone_from(&self.entity.id.namespace_id);
         run.head.is_staged = true;
         self.entity.runs.insert(run_id.into(), Arc::new(run));
@@ -74,7 +76,9 @@ impl Draft<'_> {
                 .zip(run.head.next_event_id..)
                 .any(|(event, id)| event.event_id != id)
         {
-            return Err(reply::invalid_argument("the events do not continue the staged history"));
+            return Err(reply::invalid_argument(
+                "the events do not follow the last event of the staged history",
+            ));
         }
         rebuild::fold_batch(run, &batch, limits, &mut writing.deferred);
         writing.finished.push(batch);

@@ -104,7 +104,9 @@ impl Draft<'_> {
     pub fn persist_task_start_with(&mut self, run_id: &str, soft: SoftStart) {
         let limits = self.ctx.limits;
         let run = self.run_mut(run_id);
-        if let Some(routed) = soft.routed.as_deref().filter(|_| run.head.workflow_task.is_some()) {
+        if run.head.workflow_task.is_some()
+            && let Some(routed) = soft.routed.as_deref()
+        {
             routing::apply_start(run, routed, limits);
         }
         let Some(task) = &mut run.head.workflow_task else {

@@ -47,13 +47,16 @@ pub(crate) fn describe(draft: Draft<'_>, request: &DescribeNexusOperationExecuti
     let run = draft.run(&run_id);
     let response = DescribeNexusOperationExecutionResponse {
         info: info(draft.id(), run, draft.now()),
-        input: input(&run.started).filter(|_| request.include_input),
-        outcome: run
-            .head
-            .standalone
-            .as_deref()
-            .filter(|_| request.include_outcome)
-            .and_then(outcome),
+        input: if request.include_input {
+            input(&run.started)
+        } else {
+            None
+        },
+        outcome: if request.include_outcome {
+            run.head.standalone.as_deref().and_then(outcome)
+        } else {
+            None
+        },
         completion_callbacks: callbacks(&draft, &run_id),
         run_id,
         ..DescribeNexusOperationExecutionResponse::default()
@@ -104,7 +107,11 @@ fn info(entity: &EntityId, run: &Run, now: UnixNanos) -> Option<NexusOperationEx
         close_time: run.head.close_time,
         last_attempt_complete_time: shared.last_attempt_complete_time,
         last_attempt_failure: shared.last_attempt_failure,
-        next_attempt_schedule_time: shared.next_attempt_schedule_time.filter(|_| run.is_running()),
+        next_attempt_schedule_time: if run.is_running() {
+            shared.next_attempt_schedule_time
+        } else {
+            None
+        },
         execution_duration: Some(duration(now.saturating_sub(run.start_time))),
         cancellation_info: cancellation.map(|(asked, shared)| cancellation_info(asked, shared, stored, now)),
         request_id: operation.request_id.clone(),

@@ -4,7 +4,6 @@ use alloc::format;
 use alloc::string::String;
 
 use bristlecone_proto::entity::Rejection;
-use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowExecutionStatus as Status;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::history::v1::{
@@ -14,12 +13,12 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     DeleteNexusOperationExecutionRequest, RequestCancelNexusOperationExecutionRequest,
     TerminateNexusOperationExecutionRequest,
 };
+use bristlecone_proto::{camel, reply};
 
 use super::{SCHEDULED_EVENT_ID, check_ids, operation};
 use crate::Step;
 use crate::activity::standalone::check_length;
 use crate::entity::draft::Draft;
-use crate::workflow::command::camel;
 
 /// The fields that requests to cancel and to terminate have in common.
 struct EndRequest<'a> {

@@ -77,7 +77,9 @@ pub fn assert_replayed(run: &Run, batches: &[Vec<HistoryEvent>], limits: &Limits
     let was_reset = run.head.reset_start_time.is_some();
     let replayable = |activity: &record::Activity| {
         let mut replayable = replayable_activity(activity);
-        replayable.first_scheduled_time = replayable.first_scheduled_time.filter(|_| !was_reset);
+        if was_reset {
+            replayable.first_scheduled_time = None;
+        }
         replayable
     };
     // If an activity was canceled in the step that closed the run, its close event was never written.
@@ -177,7 +179,7 @@ fn replayable_head(run: &Run, is_limited: bool) -> record::Head {
         .filter(|task| task.attempt == 1)
         .map(|task| record::WorkflowTask {
             // Leaving the start queue moves it.
-            scheduled_time: task.scheduled_time.filter(|_| !is_limited),
+            scheduled_time: if is_limited { None } else { task.scheduled_time },
             original_scheduled_time: None,
             queue: None,
             schedule_to_start_timeout: None,

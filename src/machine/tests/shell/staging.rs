@@ -115,7 +115,7 @@ impl Shell {
         let visible = |shell: &Self| {
             shell
                 .store(workflow_id)
-                .map(|it| (it.tasks.clone(), it.visibility.clone(), it.calls.clone()))
+                .map(|store| (store.tasks.clone(), store.visibility.clone(), store.calls.clone()))
         };
         let before = visible(self);
         let outcome = self.send(workflow_id, of(input::Kind::Stage(chunk.into())));

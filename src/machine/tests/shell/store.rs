@@ -53,6 +53,7 @@ impl Store {
     /// Applies the rows of a step as one batch.
     pub fn apply(&mut self, rows: &[Row]) {
         for row in rows {
+            assert_eq!(row.check_required_fields(), Ok(()), "{row:?}");
             self.apply_one(row);
         }
     }
@@ -197,22 +198,29 @@ impl Store {
                 task.map(|task| task.scheduled_event_id).into_iter().collect::<Vec<_>>()
             );
             let is_held = run.is_changing_version() || run.waits_for_limit();
-            let is_offered = |it: &record::Activity| it.offered && !run.holds_back(it) && !is_held;
+            let is_offered = |activity: &record::Activity| activity.offered && !run.holds_back(activity) && !is_held;
             let activities: BTreeSet<i64> = run
                 .activities
                 .iter()
-                .filter(|(_, it)| is_offered(it))
+                .filter(|(_, activity)| is_offered(activity))
                 .map(|(id, _)| *id)
                 .collect();
             assert_eq!(offered(TaskKind::Activity).collect::<BTreeSet<_>>(), activities);
-            let holds = |it: &record::Activity| run.is_running() && it.started_time.is_some() && it.permit.is_some();
+            let holds = |activity: &record::Activity| {
+                run.is_running() && activity.started_time.is_some() && activity.permit.is_some()
+            };
             let own = run
                 .head
                 .start_queue
                 .iter()
-                .filter(|it| it.has_permit && run.is_running())
+                .filter(|state| state.has_permit && run.is_running())
                 .map(|_| &0);
-            let holders = own.chain(run.activities.iter().filter(|(_, it)| holds(it)).map(|(id, _)| id));
+            let holders = own.chain(
+                run.activities
+                    .iter()
+                    .filter(|(_, activity)| holds(activity))
+                    .map(|(id, _)| id),
+            );
             assert!(
                 self.permits
                     .iter()

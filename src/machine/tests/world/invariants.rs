@@ -57,7 +57,9 @@ fn check_deadlines(shell: &Shell, workflow_id: &str, entity: &Entity, run: &Run)
             deadlines.soft.is_some_and(|at| at <= soft.persist_by),
             "a soft start is not persisted in time"
         );
-    } else if let Some(started) = task.started_time.as_ref().filter(|_| task.started_event_id != 0) {
+    } else if task.started_event_id != 0
+        && let Some(started) = &task.started_time
+    {
         let by = nanos(started) + duration_nanos(task.start_to_close_timeout.as_ref());
         assert!(
             deadline <= by,
@@ -73,7 +75,10 @@ fn next_due(activity: &record::Activity) -> i64 {
     }
     let after = |from: Option<Timestamp>, timeout: Option<Duration>| {
         let timeout = duration_nanos(timeout.as_ref());
-        from.filter(|_| timeout > 0).map(|from| nanos(&from) + timeout)
+        if timeout <= 0 {
+            return None;
+        }
+        from.map(|from| nanos(&from) + timeout)
     };
     let whole = after(activity.first_scheduled_time, activity.schedule_to_close_timeout);
     let own = match (activity.started_time, activity.offered) {

@@ -56,7 +56,7 @@ impl World {
                 );
             }
             let entity = copy.with_all_runs(&workflow_id);
-            assert!(current.is_none() || current == entity.as_ref().and_then(|it| Some(&it.current()?.id)));
+            assert!(current.is_none() || current == entity.as_ref().and_then(|entity| Some(&entity.current()?.id)));
         }
     }
 
@@ -133,12 +133,12 @@ fn assert_same(source: &Run, copy: &Run) {
     };
     assert_eq!(task(source), task(copy));
     let activities = |run: &Run| {
-        let moved = |it: &record::Activity| record::Activity {
+        let moved = |activity: &record::Activity| record::Activity {
             offered: false,
             stamp: 0,
             permit: None,
             imported_start: None,
-            ..it.clone()
+            ..activity.clone()
         };
         run.activities
             .iter()

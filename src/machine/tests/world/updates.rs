@@ -77,10 +77,11 @@ impl World {
             runs,
             ..Reset::default()
         };
-        let staged = self
-            .stages_resets
-            .then(|| self.shell.stage(&workflow_id, &reset))
-            .flatten();
+        let staged = if self.stages_resets {
+            self.shell.stage(&workflow_id, &reset)
+        } else {
+            None
+        };
         self.send(&workflow_id, input::Kind::Reset(staged.unwrap_or(reset)));
         self.shell.discard_staged(&workflow_id);
     }

@@ -81,8 +81,12 @@ impl Builds {
     /// Discards pending changes to the attributes that an upsert overwrites.
     pub(super) fn discard_upserted(&mut self, upserted: Option<&SearchAttributes>) {
         let has = |name| upserted.is_some_and(|upserted| upserted.indexed_fields.contains_key(name));
-        self.build_ids.take_if(|_| has(BUILD_IDS));
-        self.checksums.take_if(|_| has(BINARY_CHECKSUMS));
+        if has(BUILD_IDS) {
+            self.build_ids = None;
+        }
+        if has(BINARY_CHECKSUMS) {
+            self.checksums = None;
+        }
     }
 
     /// Writes the changes to the run's search attributes.

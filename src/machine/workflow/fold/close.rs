@@ -22,7 +22,7 @@ pub fn closed(run: &mut Run, event: &HistoryEvent, status: Status, successor_run
     run.head.first_task_backoff_until = None;
     run.soft_start = None;
     run.speculative = None;
-    withdraw(&mut run.activities);
+    cancel_offers(&mut run.activities);
     super::nexus::stop_calls(run);
     clear(&mut run.timers);
     clear(&mut run.external_signals);
@@ -33,7 +33,7 @@ pub fn closed(run: &mut Run, event: &HistoryEvent, status: Status, successor_run
     run.head.buffered_bytes = 0;
 }
 
-fn withdraw(activities: &mut Rows<i64, record::Activity>) {
+fn cancel_offers(activities: &mut Rows<i64, record::Activity>) {
     let offered: Vec<i64> = activities
         .iter()
         .filter(|(_, activity)| activity.offered)

@@ -47,7 +47,7 @@ pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64) {
     }
 }
 
-/// Adds a pending operation, whose start call is due at once.
+/// Adds a pending operation, whose start call is due immediately.
 pub fn scheduled(run: &mut Run, event: &HistoryEvent, a: &NexusOperationScheduledEventAttributes, batch_id: i64) {
     let operation = NexusOperation {
         scheduled_event_id: event.event_id,

@@ -32,12 +32,12 @@ pub fn updated(
         event.event_time,
         &a.attached_completion_callbacks,
     );
-    for it in &a.workflow_update_options {
+    for options in &a.workflow_update_options {
         update::attach(
             run,
             event,
-            (&it.update_id, &it.attached_request_id),
-            &it.attached_completion_callbacks,
+            (&options.update_id, &options.attached_request_id),
+            &options.attached_completion_callbacks,
         );
     }
     let before = effective(run.head.versioning.as_ref());
@@ -99,7 +99,7 @@ pub fn numbered(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionOption
     if let Some(info) = run.head.request_ids.get_mut(&a.attached_request_id) {
         info.event_id = event.event_id;
     }
-    for it in &a.workflow_update_options {
-        update::number_request(run, event, &it.attached_request_id);
+    for options in &a.workflow_update_options {
+        update::number_request(run, event, &options.attached_request_id);
     }
 }

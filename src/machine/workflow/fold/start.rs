@@ -134,10 +134,11 @@ fn versioning(started: &WorkflowExecutionStartedEventAttributes) -> Option<Workf
 
 /// Returns the upgrade that the previous run declined, which matters only if this run stays on the same version.
 fn routing(started: &WorkflowExecutionStartedEventAttributes) -> Option<Box<record::RunRouting>> {
-    let declined = started
-        .declined_target_version_upgrade
-        .clone()
-        .filter(|_| started.inherited_pinned_version.is_some())?;
+    let stays_on_version = started.inherited_pinned_version.is_some();
+    if !stays_on_version {
+        return None;
+    }
+    let declined = started.declined_target_version_upgrade.clone()?;
     Some(Box::new(record::RunRouting {
         declined_target: Some(declined),
         ..Default::default()

@@ -98,7 +98,9 @@ pub fn number_request(run: &mut Run, event: &HistoryEvent, request_id: &str) {
 /// Registers an update's first request, if it has callbacks or links. Only then does a link refer to its request id,
 /// and each id enlarges the head.
 fn attach_own(run: &mut Run, event: &HistoryEvent, update_id: &str, request: Option<&Request>) {
-    if let Some(request) = request.filter(|it| !it.completion_callbacks.is_empty() || !it.links.is_empty()) {
+    if let Some(request) =
+        request.filter(|request| !request.completion_callbacks.is_empty() || !request.links.is_empty())
+    {
         attach(
             run,
             event,

@@ -165,7 +165,7 @@ pub fn failed_event(run: &mut Run, a: &WorkflowTaskFailedEventAttributes, limits
 
 /// Applies the failure of an attempt after the first, which has no event.
 pub fn retry_failed(run: &mut Run, cause: WorkflowTaskFailedCause, limits: &Limits) {
-    if lacks_cause(run) {
+    if is_missing_cause(run) {
         record_cause(run, cause);
     }
     failed(run, cause, limits);
@@ -173,14 +173,14 @@ pub fn retry_failed(run: &mut Run, cause: WorkflowTaskFailedCause, limits: &Limi
 
 /// Applies the timeout of an attempt after the first, which has no event.
 pub fn retry_timed_out(run: &mut Run, limits: &Limits) {
-    if lacks_cause(run) {
+    if is_missing_cause(run) {
         run.head.last_problem = TIMED_OUT.into();
     }
     not_completed(run, true, limits);
 }
 
 /// Returns whether the server itself failed the first attempt, which then says nothing about why the retries fail.
-fn lacks_cause(run: &Run) -> bool {
+fn is_missing_cause(run: &Run) -> bool {
     run.head.last_problem.ends_with("ForceCloseCommand")
 }
 
@@ -205,7 +205,7 @@ pub fn failed(run: &mut Run, cause: WorkflowTaskFailedCause, limits: &Limits) {
     }
 }
 
-/// Returns whether a failure counts against the workflow. A pause only withdraws a task that no worker has seen.
+/// Returns whether a failure counts against the workflow. A pause only cancels a task that no worker has seen.
 fn is_problem(cause: WorkflowTaskFailedCause) -> bool {
     cause != WorkflowTaskFailedCause::WorkflowPauseRequestedBeforeTaskStarted
 }

@@ -34,7 +34,7 @@ pub(crate) fn unanswered(run: &Run) -> BTreeSet<i64> {
 /// reply is redirected to the new run. `staged` has the initiated events that earlier steps wrote, by ascending id.
 ///
 /// # Errors
-/// As [`isolation::check_resend`], or `ABORTED` if `staged` lacks an event.
+/// As [`isolation::check_resend`], or `ABORTED` if an event is missing from `staged`.
 pub(crate) fn resend(
     draft: &mut Draft<'_>,
     run_id: &str,

@@ -1,12 +1,13 @@
-//! A reset whose new run is staged (`entity/staging.rs`).
+//! Resets a workflow whose history is too large for one step. The new run is *staged*: written in chunks, and invisible
+//! until a last step publishes it (`entity/staging.rs`).
 //!
 //! # Contract
 //! The chunks copy the events before the reset point, and then reapply the later ones. The workflow keeps running
 //! meanwhile. The reset takes effect in the step that publishes the run, which also reapplies the events that the
 //! current run has gained since the last chunk.
 //!
-//! The result is that of a reset in one step, with one exception. Callbacks of updates that completed before the reset
-//! point are not delivered again, because the publishing step does not have their results.
+//! The result is the same as for a reset in one step, with one exception. Callbacks of updates that completed before
+//! the reset point are not delivered again, because the publishing step does not have their results.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -60,8 +61,9 @@ pub(super) fn publish(
     staged: &StagedRun,
     runs: &[RunHistory],
 ) -> Result<String, Rejection> {
-    let is_same =
-        |it: &&record::Staging| it.run_id == staged.run_id && it.chunks == staged.chunks && it.source_run_id == base_id;
+    let is_same = |staging: &&record::Staging| {
+        staging.run_id == staged.run_id && staging.chunks == staged.chunks && staging.source_run_id == base_id
+    };
     let staging = draft.staging().filter(is_same).cloned().ok_or_else(staging::gone)?;
     let new_run_id = &staged.run_id;
     let mut histories = decode_histories(draft, staging.cursor.as_ref().map_or("", |at| &at.run_id), runs)?;

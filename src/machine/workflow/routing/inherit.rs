@@ -1,4 +1,4 @@
-//! The versioning that a new run takes over from its parent or from the previous run.
+//! Decides which versioning settings a new run inherits from its parent or from the previous run.
 //!
 //! # Contract
 //! | New run | Pinned override | Pinned version | Auto-upgrade version and revision |
@@ -77,9 +77,9 @@ pub(crate) fn for_continue_as_new(
 /// Returns what the retry of a run inherits.
 pub(crate) fn for_retry(run: &Run) -> InheritedVersioning {
     let mut inherited = of_behavior(run, Initial::Unspecified);
-    inherited
-        .pinned_version
-        .take_if(|_| run.started.inherited_pinned_version.is_none());
+    if run.started.inherited_pinned_version.is_none() {
+        inherited.pinned_version = None;
+    }
     if let (Some(info), Some(versioning)) = (&mut inherited.auto_upgrade, &run.head.versioning) {
         info.continue_as_new_initial_versioning_behavior = versioning.continue_as_new_initial_versioning_behavior;
     }

@@ -39,8 +39,13 @@ pub fn started(draft: &Draft<'_>, run_id: &str, eager: Option<Vec<HistoryEvent>>
 /// workflow task again if that task is still in progress.
 pub fn already_started(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest) -> Reply {
     let (run_id, first_run_id, status) = current(draft);
-    let run = draft.get(&run_id).filter(|_| request.request_eager_execution);
-    let eager = run.and_then(|run| eager_task(draft, run, first_events(run)?));
+    let eager = if request.request_eager_execution {
+        draft
+            .get(&run_id)
+            .and_then(|run| eager_task(draft, run, first_events(run)?))
+    } else {
+        None
+    };
     to_reply(StartWorkflowExecutionResponse {
         link: Some(link_to_first_event(draft, &run_id)),
         first_execution_run_id: first_run_id,

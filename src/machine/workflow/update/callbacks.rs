@@ -1,8 +1,8 @@
 //! The completion callbacks of an update request, including those of later requests with the same update id.
 //!
 //! # Contract
-//! Callbacks are stored when their update is accepted, so an update that a worker rejects calls none. The caller learns
-//! of the rejection, and of the outcome of an update that has already completed, from its response.
+//! Callbacks are stored when their update is accepted, so an update that a worker rejects triggers no callbacks. If the
+//! update is rejected or has already completed, the caller gets the outcome in its response instead.
 
 use alloc::borrow::Cow;
 use alloc::vec;
@@ -60,7 +60,10 @@ pub(super) fn attach(draft: &mut Draft<'_>, run_id: &str, update_id: &str, reque
         .filter(|update| update.id == update_id)
         .any(|update| {
             update.request.request_id == *request_id
-                || update.attached.iter().any(|it| it.attached_request_id == *request_id)
+                || update
+                    .attached
+                    .iter()
+                    .any(|attached| attached.attached_request_id == *request_id)
         });
     if request.completion_callbacks.is_empty() || is_known || run.head.request_ids.contains_key(request_id) {
         return Ok(());

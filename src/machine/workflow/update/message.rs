@@ -216,7 +216,7 @@ fn accept(
     }
     let admitted = remove_admitted(draft, run_id, id);
     let (accepted_request, attached) = admitted
-        .map(|it| (Arc::unwrap_or_clone(it.request), it.attached))
+        .map(|admitted| (Arc::unwrap_or_clone(admitted.request), admitted.attached))
         .unzip();
     let links = callbacks::links(accepted_request.as_ref());
     let attributes = WorkflowExecutionUpdateAcceptedEventAttributes {

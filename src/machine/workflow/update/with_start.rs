@@ -13,7 +13,7 @@ use bristlecone_proto::entity::{Rejection, Reply, UpdateStatus, UpdateWithStart,
 use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{EventType, WorkflowIdConflictPolicy};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
-    StartWorkflowExecutionRequest, StartWorkflowExecutionResponse,
+    StartWorkflowExecutionRequest, StartWorkflowExecutionResponse, UpdateWorkflowExecutionRequest,
 };
 
 use super::{admit, status};
@@ -64,10 +64,14 @@ pub(crate) fn update_with_start(mut draft: Draft<'_>, input: &UpdateWithStart) -
             };
         }
     }
-    start_and_update(draft, request, input)
+    start_and_update(draft, request, update)
 }
 
-fn start_and_update(mut draft: Draft<'_>, request: StartWorkflowExecutionRequest, input: &UpdateWithStart) -> Step {
+fn start_and_update(
+    mut draft: Draft<'_>,
+    request: StartWorkflowExecutionRequest,
+    update: &UpdateWorkflowExecutionRequest,
+) -> Step {
     if draft
         .record()
         .is_some_and(|record| record.request_ids.contains_key(&request.request_id))
@@ -89,8 +93,7 @@ fn start_and_update(mut draft: Draft<'_>, request: StartWorkflowExecutionRequest
         Err(rejection) => return draft.reject(start_failed(rejection)),
     };
     let run_id = start::create_run(&mut draft, request, terminated.as_deref());
-    let update = input.update.clone().unwrap_or_default();
-    match admit::admit(&mut draft, &run_id, &update) {
+    match admit::admit(&mut draft, &run_id, update) {
         Ok(status) => {
             let start = start::newly_started(&draft, &run_id);
             draft.finish(to_reply(start, status))

@@ -48,7 +48,9 @@ pub(crate) fn complete_workflow_task(draft: Draft<'_>, input: &CompleteWorkflowT
     let (Some(token), Some(request)) = (&input.token, &input.request) else {
         return draft.reject(reply::invalid_argument("Request is nil."));
     };
-    if let Some(completed) = reply_for_retry(&draft, token).filter(|_| !request.intermediate_page) {
+    if !request.intermediate_page
+        && let Some(completed) = reply_for_retry(&draft, token)
+    {
         return draft.unchanged(reply::of(Kind::WorkflowTaskCompleted(completed.into())));
     }
     if pages::is_page(request) {
@@ -152,12 +154,17 @@ fn reply_for_retry(draft: &Draft<'_>, token: &WorkflowTaskToken) -> Option<Workf
         return None;
     }
     let started = match &run.soft_start {
-        Some(soft) => response::for_soft_start(draft.id(), run, soft).filter(|_| started_by_completion(run)),
+        Some(soft) if started_by_completion(run) => response::for_soft_start(draft.id(), run, soft),
+        Some(_) => None,
         None => {
             let task = run.head.workflow_task.as_ref();
             let started_in_response =
                 task.is_some_and(|task| task.started_event_id != 0 && task.request_id == NEXT_REQUEST_ID);
-            response::for_durable_start(draft.id(), run).filter(|_| started_in_response)
+            if started_in_response {
+                response::for_durable_start(draft.id(), run)
+            } else {
+                None
+            }
         }
     };
     let next = started.map(|started| WorkflowTaskStarted {
@@ -393,9 +400,11 @@ fn is_heartbeat(request: &Request) -> bool {
 /// Returns the ids of the task's scheduled and started events. For a retried attempt, first writes those events exactly
 /// as the worker saw them.
 fn write_virtual_events(draft: &mut Draft<'_>, run_id: &str, task: &record::WorkflowTask) -> (i64, i64) {
-    let Some(started_event) = task.started_event.as_ref().filter(|_| task.attempt > 1) else {
-        return (task.scheduled_event_id, task.started_event_id);
+    let started_event = match &task.started_event {
+        Some(event) if task.attempt > 1 => event,
+        _ => return (task.scheduled_event_id, task.started_event_id),
     };
+
     let scheduled_event = response::scheduled_event(draft.run(run_id), task);
     let scheduled = draft.add_event(run_id, scheduled_event);
     let started = draft.add_event(run_id, started_event.clone());
@@ -455,14 +464,21 @@ fn worker_version(request: &Request) -> String {
                     .is_some_and(|stamp| stamp.use_versioning)
         }
     };
-    versioning::version_or_empty(deployment_version(request).filter(|_| is_versioned).as_ref())
+    if !is_versioned {
+        return String::new();
+    }
+    versioning::version_or_empty(deployment_version(request).as_ref())
 }
 
 /// Routes later workflow tasks to the worker's sticky queue, or to the normal queue if it has none or the run has
 /// moved to another version. Writes nothing if the routing is unchanged.
 fn set_sticky(draft: &mut Draft<'_>, run_id: &str, request: &Request) {
     let stays = routing::stays_with(draft.run(run_id), &worker_version(request));
-    let attributes = request.sticky_attributes.as_ref().filter(|_| stays);
+    let attributes = if stays {
+        request.sticky_attributes.as_ref()
+    } else {
+        None
+    };
     let queue = attributes
         .and_then(|a| a.worker_task_queue.as_ref())
         .filter(|queue| !queue.name.is_empty());

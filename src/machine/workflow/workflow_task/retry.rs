@@ -1,9 +1,9 @@
 //! Ends the backoff of a failing workflow task, at an operator's request.
 //!
 //! # Contract
-//! SDKs report only the failure of a first attempt, and let the later ones time out. So the backoff is a part of an
-//! attempt's timeout, and ending it means shortening that timeout. No event is written, and the attempts keep counting,
-//! so a task that fails again stays stuck and backs off as before.
+//! SDKs report only the failure of a first attempt, and let the later ones time out. The server therefore implements
+//! the backoff by lengthening each attempt's timeout, and this module ends the backoff by shortening the timeout. No
+//! event is written and the attempt count is kept, so a task that fails again stays stuck and backs off as before.
 
 use bristlecone_proto::entity::RetryWorkflowTask;
 use bristlecone_proto::entity::reply::Kind;

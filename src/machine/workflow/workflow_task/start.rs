@@ -61,9 +61,11 @@ pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -
     };
     let run = draft.run(&input.run_id);
     if let Some(soft) = &run.soft_start {
-        let original = (soft.request_id == poll.request_id)
-            .then(|| for_soft_start(draft.id(), run, soft))
-            .flatten();
+        let original = if soft.request_id == poll.request_id {
+            for_soft_start(draft.id(), run, soft)
+        } else {
+            None
+        };
         return respond_to_retry(draft, &input.run_id, original);
     }
     let from_sticky = poll
@@ -71,10 +73,12 @@ pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -
         .as_ref()
         .is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky);
     if task.started_event_id != 0 {
-        let mut original = (task.request_id == poll.request_id)
-            .then(|| for_durable_start(draft.id(), run))
-            .flatten();
-        if let Some(original) = original.as_mut().filter(|_| !from_sticky) {
+        let mut original = if task.request_id == poll.request_id {
+            for_durable_start(draft.id(), run)
+        } else {
+            None
+        };
+        if !from_sticky && let Some(original) = &mut original {
             // A speculative task can move to the normal queue while its run stays sticky. That worker has no history.
             original.first_event_id = 1;
         }
@@ -106,11 +110,13 @@ fn claimed_task<'a>(draft: &'a Draft<'_>, input: &StartWorkflowTask) -> Result<&
     if !run.is_running() {
         return Err(reply::workflow_completed());
     }
+    if run.waits_for_limit() {
+        return Err(reply::workflow_task_not_found());
+    }
+
     let task = run
         .pending_task()
-        .filter(|task| task.scheduled_event_id == input.scheduled_event_id);
-    let task = task
-        .filter(|_| !run.waits_for_limit())
+        .filter(|task| task.scheduled_event_id == input.scheduled_event_id)
         .ok_or_else(reply::workflow_task_not_found)?;
     if input.stamp != run.head.workflow_task_stamp || input.attempt != task.attempt {
         return Err(reply::not_found("Workflow task stamp mismatch"));

@@ -1,4 +1,5 @@
-//! Workflow task timeouts.
+//! Fires a workflow task's timeouts, and extends its start-to-close timeout while the worker is fetching a long
+//! history.
 
 use bristlecone_proto::entity::TaskPaging;
 use bristlecone_proto::temporal::api::enums::v1::TimeoutType;

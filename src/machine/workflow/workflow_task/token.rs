@@ -49,12 +49,12 @@ pub(crate) fn accept(draft: &mut Draft<'_>, token: &WorkflowTaskToken) -> Result
 
 /// Returns whether the token matches the start of the speculative task. A token from an earlier leader never does.
 pub(crate) fn matches_speculative(run: &Run, token: &WorkflowTaskToken) -> bool {
-    let started = run
-        .soft_start
+    if run.speculative.is_none() {
+        return false;
+    }
+    run.soft_start
         .as_ref()
-        .filter(|_| run.speculative.is_some())
-        .map(|soft| &soft.started_event);
-    started.is_some() && started == token.started_event.as_ref()
+        .is_some_and(|soft| token.started_event.as_ref() == Some(&soft.started_event))
 }
 
 fn matches_durable_start(run: &Run, token: &WorkflowTaskToken) -> bool {

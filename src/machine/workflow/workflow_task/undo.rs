@@ -29,12 +29,16 @@ pub(crate) fn undo_workflow_task_start(mut draft: Draft<'_>, input: &UndoWorkflo
         draft.soft_mut(run_id).soft_start = None;
         return draft.finish(reply::done());
     }
+    if input.may_be_delivered {
+        return draft.unchanged(reply::done());
+    }
+
     let started = run.head.workflow_task.as_ref().filter(|task| {
         task.started_event_id != 0
             && task.scheduled_event_id == input.scheduled_event_id
             && task.request_id == input.request_id
     });
-    let Some(task) = started.filter(|_| !input.may_be_delivered) else {
+    let Some(task) = started else {
         return draft.unchanged(reply::done());
     };
     let must_fail = task.attempt <= 1 || !run.buffered.is_empty();

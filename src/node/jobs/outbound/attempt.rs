@@ -1,4 +1,5 @@
-//! Makes one attempt of a call of any kind, and records its outcome.
+//! Makes one attempt of an outbound call, which is a callback or a Nexus request. The scheduler runs one such task for
+//! each due call. The outcome goes to the destination's circuit breaker, the metrics, and the calling entity.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use bristlecone_base::config::BreakerSettings;
+use bristlecone_config::BreakerSettings;
 use tokio::time::Instant;
 
 const FAILURES_TO_OPEN: u32 = 6;
@@ -134,7 +134,8 @@ impl Breaker {
     }
 
     fn enter(&mut self, state: State) {
-        (self.state, self.generation) = (state, self.generation + 1);
+        self.state = state;
+        self.generation += 1;
     }
 }
 

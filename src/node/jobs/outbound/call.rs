@@ -1,20 +1,21 @@
-//! One attempt of an outbound call, as the code for each kind of call sees it.
+//! The interface between `attempt.rs` and the code for each kind of outbound call (`callback.rs` and `nexus.rs`).
 //!
 //! # Contract
 //! Each kind provides `async fn attempt(call: &mut Call<'_>) -> Result<Attempted, Skipped>`. It loads its request with
 //! [`Call::read`], performs it within a timeout, and returns the input that records the outcome. The job applies the
-//! concurrency limits and the circuit breaker before, and sends the input afterwards. The input must finish the call or
-//! move its row, or else the attempt is repeated. The future is dropped when the node stops leading the shard.
+//! concurrency limits and the circuit breaker before, and sends the input afterwards. The input must either finish the
+//! call or reschedule it, or else the attempt is repeated. The future is dropped when the node stops leading the shard.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::memory::{Charge, Priority, Tenant};
+use bristlecone_base::memory::{Charge, Tenant};
 use bristlecone_base::token::Tokens;
 use bristlecone_engine::loader::{self, LoadError};
 use bristlecone_engine::routing::{Router, TaskDispatcher};
 use bristlecone_engine::shard::{ShardContext, rows};
 use bristlecone_machine::entity::calls::CallKey;
+use bristlecone_proto::Priority;
 use bristlecone_proto::entity::{EntityId, input};
 use bristlecone_storage::state::Read;
 use bristlecone_storage::state::keys::Slot;

@@ -141,7 +141,11 @@ async fn deliver(
         start_time: result.start_time,
         close_time: result.close_time,
         // No event records a rejection.
-        links: row.link.iter().filter(|_| !result.rejected).cloned().collect(),
+        links: if result.rejected {
+            Vec::new()
+        } else {
+            row.link.iter().cloned().collect()
+        },
     };
     match row.callback.as_ref().and_then(|callback| callback.variant.as_ref()) {
         Some(callback::Variant::Nexus(to)) if to.url == nexus::SYSTEM_CALLBACK_URL => {
@@ -149,14 +153,14 @@ async fn deliver(
         }
         Some(callback::Variant::Nexus(to)) => post(call, to, &completion, timeout).await,
         Some(callback::Variant::NexusHandler(to)) => start_handler(call, to, completion, timeout).await,
-        Some(callback::Variant::Internal(_)) | None => Err(Failed::for_good("unsupported callback variant".into())),
+        Some(callback::Variant::Internal(_)) | None => Err(Failed::permanent("unsupported callback variant".into())),
     }
 }
 
 async fn post(call: &Call<'_>, to: &callback::Nexus, completion: &Completion, timeout: Duration) -> Result<(), Failed> {
     let request = completion
         .to_request(&to.url, &to.header)
-        .map_err(|error| Failed::for_good(error.to_string()))?;
+        .map_err(|error| Failed::permanent(error.to_string()))?;
     let source = UrlSource::Callback(&call.entity.namespace);
     let (error, outcome) = match call
         .services
@@ -200,8 +204,9 @@ async fn complete_operation(
         .get(header::CALLBACK_TOKEN)
         .and_then(|text| nexus::token::open(&call.services.tokens, text).ok());
     // Any reader of the handler's history can copy the token.
-    let token = token.filter(|it| {
-        it.handler_namespace_id
+    let token = token.filter(|token| {
+        token
+            .handler_namespace_id
             .as_ref()
             .is_none_or(|id| *id == call.entity.namespace_id)
     });
@@ -234,7 +239,7 @@ async fn start_handler(
         .namespace_by_id(&call.entity.namespace_id)
         .cloned()
     else {
-        return Err(Failed::for_good("the namespace no longer exists".into()));
+        return Err(Failed::permanent("the namespace no longer exists".into()));
     };
     let start = StartOperationRequest {
         service: to.service.clone(),
@@ -266,7 +271,7 @@ async fn start_handler(
                 .map_or_else(|malformed| malformed.to_string(), |cause| cause.message);
             Err(Failed {
                 outcome: "operation-unsuccessful",
-                ..Failed::for_good(message)
+                ..Failed::permanent(message)
             })
         }
         Err(error) => Err(Failed::by_handler(&error)),
@@ -288,16 +293,14 @@ fn handler_input(outcome: Outcome, source_context: Option<Payload>) -> Payload {
 
 /// Logs a failure without its message, in which the receiver may repeat a secret.
 fn log(call: &Call<'_>, &Failed { retryable, outcome, .. }: &Failed) {
-    let (
-        EntityId {
-            namespace,
-            encoded_id: workflow,
-            ..
-        },
-        CallKey {
-            run_id, destination, ..
-        },
-    ) = (&call.entity, &call.key);
+    let EntityId {
+        namespace,
+        encoded_id: workflow,
+        ..
+    } = &call.entity;
+    let CallKey {
+        run_id, destination, ..
+    } = &call.key;
     if retryable {
         tracing::debug!(
             namespace,
@@ -320,7 +323,7 @@ fn log(call: &Call<'_>, &Failed { retryable, outcome, .. }: &Failed) {
 }
 
 impl Failed {
-    fn for_good(message: String) -> Self {
+    fn permanent(message: String) -> Self {
         Self {
             message,
             retryable: false,

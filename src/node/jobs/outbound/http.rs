@@ -28,7 +28,7 @@ use url::{Host, Url};
 
 pub use self::policy::AddressPolicy;
 pub use self::system::SystemHttp;
-use bristlecone_base::config::DynamicConfig;
+use bristlecone_config::DynamicConfig;
 use bristlecone_engine::metadata::MetaView;
 
 /// Headers that determine a request's framing or its virtual host. Only the transport sets them.

@@ -1,14 +1,15 @@
 //! Limits the calls that a node has in flight, and holds the circuit breakers. All shards share one limiter.
 //!
 //! # Contract
-//! Beyond their own limits, a destination gets a permit only while it holds fewer than its namespace has left, and a
-//! namespace only while it holds fewer than the node has left. Destinations that hang therefore leave room for others.
+//! Each attempt needs a permit. Destinations and namespaces have configured limits. In addition, a destination gets
+//! another permit only while it holds fewer than its namespace has free, and a namespace only while it holds fewer than
+//! the node has free. So a destination that hangs can take at most about half of the free permits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bristlecone_base::config::{BreakerSettings, OutboundSettings};
+use bristlecone_config::{BreakerSettings, OutboundSettings};
 use bristlecone_engine::shard::Destination;
 use metrics::{Gauge, gauge};
 use parking_lot::Mutex;
@@ -19,7 +20,7 @@ use super::breaker::{Blocked, Breaker, Change, Ticket};
 
 /// Above this many destinations, the breakers and rates of those without calls in flight are forgotten.
 const DESTINATIONS_MAX: usize = 16_384;
-/// An idle destination may make this long's worth of its rate at once.
+/// A destination that was idle may make a burst of as many calls as its rate allows in this time.
 const BURST: Duration = Duration::from_secs(1);
 /// The longest pause between two calls that a rate limit can cause.
 const SPACING_MAX: Duration = Duration::from_secs(3_600);
@@ -106,7 +107,8 @@ impl Limiter {
         settings: &OutboundSettings,
         bypasses_breaker: bool,
     ) -> Result<Permit, Denied> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         let of_namespace = state.namespaces.get(&destination.namespace_id).copied().unwrap_or(0);
         let of_destination = state.destinations.get(destination).map_or(0, |usage| usage.in_flight);
         let node_share = self
@@ -120,6 +122,7 @@ impl Limiter {
         if of_destination >= settings.destination_calls_max.min(left) {
             return Err(Denied::Full);
         }
+
         if state.destinations.len() >= DESTINATIONS_MAX {
             state.destinations.retain(|_, usage| usage.in_flight > 0);
         }
@@ -130,6 +133,7 @@ impl Limiter {
         if let Some(time) = allowed_at.filter(|time| *time > now && !spacing.is_zero()) {
             return Err(Denied::Until(time));
         }
+
         let ticket = (!bypasses_breaker)
             .then(|| usage.breaker.allow(&settings.breaker, now))
             .transpose();
@@ -137,7 +141,8 @@ impl Limiter {
             Blocked::Until(time) => Denied::Until(time),
             Blocked::ByTrials => Denied::Full,
         })?;
-        usage.in_flight = usage.in_flight + 1;
+
+        usage.in_flight += 1;
         usage.paid_at = Some(paid_at + spacing);
         state.in_flight += 1;
         self.in_flight.set(state.in_flight as f64);

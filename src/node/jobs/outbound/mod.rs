@@ -1,9 +1,10 @@
 //! Performs the outbound calls of the shards that this node leads: completion callbacks and Nexus requests.
 //!
 //! # Contract
-//! The actor reports each call row right after its batch is applied ([`bristlecone_engine::shard::DueCalls`]), so
-//! nothing polls. Each epoch has one *scheduler*. It gives the destinations turns, and in each turn starts as many due
-//! calls as the node's limiter allows. The scheduler waits only for the disk, so a slow destination delays no other.
+//! Each pending call is stored as a *call row*. The shard's actor reports a new row right after its batch is applied
+//! ([`bristlecone_engine::shard::DueCalls`]), so nothing polls the store. Each epoch of a shard's leader has one
+//! *scheduler*. It gives the destinations turns, and in each turn starts as many due calls as the node's limiter
+//! allows. The scheduler waits only for the disk, so a slow destination delays no other.
 //!
 //! | Step of an attempt | If the leader fails after it |
 //! | --- | --- |
@@ -11,7 +12,7 @@
 //! | Send it, and receive the response | The call is still due, and the next leader sends it again |
 //! | Send the outcome to the entity | The call has finished, or its row has moved to the time of the next attempt |
 //!
-//! A held cluster makes no calls.
+//! A cluster that is on hold makes no calls.
 
 mod attempt;
 mod breaker;

@@ -1,4 +1,6 @@
-//! Reads call rows. Every function blocks on the disk.
+//! Reads the stored rows of pending outbound calls, for the scheduler. Every function blocks on the disk.
+//!
+//! A *floor* is a lower bound on the due times of one destination's calls in one slot. Scans begin there.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

@@ -1,4 +1,8 @@
-//! Starts the due calls of one shard during one epoch.
+//! Starts the outbound calls of one shard when they are due. It runs until the epoch of the shard's leader ends.
+//!
+//! Destinations take turns. A turn gets permits from the node's limiter, reads that many due calls, and starts a task
+//! for each (`attempt.rs`). A second loop searches the store for calls that are not tracked in memory, such as
+//! postponed ones and those from before this epoch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -134,11 +138,12 @@ impl Scheduler {
             .meta
             .borrow()
             .namespace_by_id(&destination.namespace_id)
-            .filter(|it| !it.is_frozen())
-            .map(|it| it.record.name.clone());
+            .filter(|entry| !entry.is_frozen())
+            .map(|entry| entry.record.name.clone());
         let Some(namespace) = namespace else {
             return epoch.postpone(&floors);
         };
+
         let settings = ctx.dynamic.for_destination(&namespace, &destination.name);
         // An open breaker must not keep callbacks from expiring, so calls that have waited that long bypass it.
         let expired = now.saturating_sub(settings.outbound.callback_expiration_nanos());
@@ -158,6 +163,7 @@ impl Scheduler {
                 return;
             }
         };
+
         let running = self.running.get(&destination).cloned().unwrap_or_default();
         let wanted = Wanted {
             horizon: if is_overdue { expired } else { now },

@@ -1,9 +1,10 @@
 //! The settings that exclude each other.
 //!
 //! # Contract
-//! A setting overrides its alternatives in the sources of lower precedence, just as it overrides its own value there.
-//! [`Settings::or`] applies this to the file, and the CLI applies the same table to the environment. Alternatives that
-//! come from one source are left to validation.
+//! Flags override environment variables, which override the file. A setting also overrides the settings that it
+//! excludes: for example, the flag `--no-http` overrides `http-port` in the file. [`Settings::or`] applies this to the
+//! file, and the CLI applies the same table to the environment. If one source has both settings, neither is removed,
+//! and validation decides.
 
 use super::Settings;
 

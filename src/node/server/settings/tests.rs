@@ -87,11 +87,11 @@ fn namespaces_have_an_optional_retention_and_search_attributes() {
     let found: Vec<_> = config
         .namespaces
         .iter()
-        .map(|it| {
+        .map(|namespace| {
             (
-                it.name.as_str(),
-                it.retention.map(|retention| retention.seconds),
-                it.search_attributes.len(),
+                namespace.name.as_str(),
+                namespace.retention.map(|retention| retention.seconds),
+                namespace.search_attributes.len(),
             )
         })
         .collect();

@@ -219,18 +219,31 @@ fn watermark_is_synced_in_the_background() {
 }
 
 #[test]
-fn log_written_without_a_watermark_opens_and_gains_one() {
+fn lost_segments_are_detected_while_the_watermark_is_rebuilt() {
     run(async {
         let vfs = ModelVfs::new(1);
         let (_log, contents, newest) = two_segments(&vfs).await;
         vfs.kill();
         vfs.remove(&sync_watermark_path(&dir())).unwrap();
+        vfs.open(&sync_watermark_path(&dir()), Open::CreateNew)
+            .unwrap()
+            .write_at(b"rebuild\n", 0)
+            .unwrap();
         for (corruption, path) in [(CorruptionKind::ZeroStart, &newest), (CorruptionKind::Remove, &dir())] {
             let corrupt = vfs.fork(1);
             corruption.apply(&corrupt, path, &Image::default()).unwrap();
-            assert!(recovers_or_fails(&corrupt, Expect::Log, path, &contents, &format!("{corruption:?}")).await);
+            assert!(
+                recovers_or_fails(
+                    &corrupt,
+                    Expect::LogAndWatermark,
+                    path,
+                    &contents,
+                    &format!("{corruption:?}")
+                )
+                .await
+            );
         }
-        assert!(!recovers_or_fails(&vfs, Expect::Log, &dir(), &contents, "intact").await);
+        assert!(!recovers_or_fails(&vfs, Expect::LogAndWatermark, &dir(), &contents, "intact").await);
     });
 }
 

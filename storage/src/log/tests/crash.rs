@@ -236,6 +236,8 @@ fn recovers_from_power_loss_at_every_disk_operation() {
     }
 }
 
+bristlecone_runtime::must_detect!(recovers_from_power_loss_at_every_disk_operation, SegmentNameNotSynced);
+
 #[test]
 fn recovers_from_a_kill_at_every_disk_operation() {
     for changes in 0..60 {

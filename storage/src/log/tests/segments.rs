@@ -123,6 +123,8 @@ fn pending_read_pins_its_segment() {
     });
 }
 
+bristlecone_runtime::must_detect!(pending_read_pins_its_segment, SegmentReusedDuringRead);
+
 /// An entry that is replaced while segment GC is reading it is not relocated.
 #[test]
 fn stale_relocation_is_ignored() {

@@ -96,6 +96,8 @@ fn data_recovered_after_a_failed_sync_is_durable() {
     }
 }
 
+bristlecone_runtime::must_detect!(data_recovered_after_a_failed_sync_is_durable, RecoveredBatchNotSynced);
+
 #[test]
 fn full_disk_stops_the_log_but_allows_reopening() {
     run(async {

@@ -1,10 +1,13 @@
-//! Decides when rewriting files frees enough space to be worth it.
+//! Decides when a compaction would free enough disk space to be worth its cost. `reclaim.rs` runs the compactions.
+//! *Garbage* is the space that deleted or overwritten rows still occupy.
 //!
 //! # Contract
-//! The bytes that are rewritten are proportional to the garbage, and no compaction copies more as the store grows.
+//! The bytes that are rewritten are proportional to the garbage, and the size of a single compaction does not grow with
+//! the store.
 //!
-//! RocksDB can empty only the oldest blob files. Retention deletes rows in about that order, so most files become
-//! garbage as a whole, and need no copying. The others are collected in *rounds*, each of a few of the oldest files.
+//! RocksDB keeps large values in *blob files*, and can copy the live values only out of the oldest of these files.
+//! Retention deletes rows in about that order, so most files become garbage as a whole, and need no copying. The
+//! remaining files are collected in *rounds*, each of which empties a few of the oldest files.
 
 /// Blob files are collected once this percentage of them is garbage, or the second if space is needed now.
 const BLOB_GARBAGE_PERCENT: u64 = 20;

@@ -5,8 +5,8 @@
 //! It then opens an older state and deletes the newer tables. To prevent that, each flush records the length and
 //! checksum of the synced `MANIFEST` in `manifest.mark`, and [`check`] verifies them before RocksDB opens the store.
 //!
-//! The watermark is only a lower bound on the `MANIFEST`'s length, so it is never synced and may be lost. Even without
-//! the watermark, the node detects a store that is too old for the Raft log to bring it up to date.
+//! That file, the *watermark*, is only a lower bound on the `MANIFEST`'s length, so it is never synced and may be lost.
+//! Even without the watermark, the node detects a store that is too old for the Raft log to bring it up to date.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -165,7 +165,7 @@ pub(super) fn check(directory: &Path) -> Result<bool> {
     if watermark.is_some_and(|watermark| manifest < watermark.manifest) {
         return Err(corrupt(
             &current,
-            "it names an earlier MANIFEST: it was replaced by an older copy",
+            "it names an earlier MANIFEST than the last one synced, so it was replaced by an older copy",
         ));
     }
     let path = manifest_path(directory, manifest);

@@ -27,7 +27,11 @@ pub(super) fn classify(error: rocksdb::Error) -> Error {
 
 /// Returns the data file that an error of RocksDB reports as missing.
 pub(super) fn missing_file(text: &str) -> Option<&str> {
-    file_in(text).filter(|_| text.contains("No such file"))
+    if text.contains("No such file") {
+        file_in(text)
+    } else {
+        None
+    }
 }
 
 /// Returns whether RocksDB logs this error only because it summarizes an in-memory directory that does not exist yet.

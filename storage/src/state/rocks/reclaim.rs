@@ -1,15 +1,17 @@
 //! Frees the disk space of deleted rows in the background, and keeps compactions within the free space.
 //!
 //! # Contract
-//! This only compacts, so it changes no row and blocks no write. Compacting a range frees its table files. A blob file
-//! holds the large values of all slots, so it is freed only when the other values have been copied out of it.
-//! `garbage.rs` decides when either is worth it.
+//! This module only runs compactions, so it changes no row and blocks no write. Compacting a range frees its table
+//! files. A blob file holds the large values of all slots, so it is freed only when the other values have been copied
+//! out of it. `garbage.rs` decides when each kind of compaction is worth its cost.
 //!
 //! A compaction that fills the disk stops the store. So RocksDB's own compactions copy only as many blob files as fit,
-//! and are suspended while not even their table files would. Its own flushes are suspended likewise, from the next
-//! memtable on: a start on a full disk replays the log, and would otherwise fail at the same flush each time.
+//! and are suspended while there is no space even for their table files. RocksDB's automatic flushes are suspended too,
+//! starting with the next memtable. Otherwise a node that starts on a full disk would replay its log, and fail at the
+//! same flush after every restart.
 //!
-//! A marker file exists while there is requested work. After a restart the ranges are unknown, so all keys are compacted.
+//! A marker file exists while requested compactions are unfinished. It does not list their ranges, so if the marker is
+//! found after a restart, all keys are compacted.
 
 use std::ffi::CStr;
 use std::fs;
@@ -32,11 +34,11 @@ use crate::vfs::{RealVfs, Vfs};
 const MARKER: &str = "RECLAIMING";
 /// How often to check the free space, and whether the views that predate a deletion have closed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The most table files that one compaction usually writes, in bytes: level 0 and the level below it.
+/// The most table files that a compaction usually writes, in bytes: level 0 and the level below it.
 const COMPACTION_BYTES_MAX: u64 = 600 << 20;
 /// A purge has ended once it has not advanced for this long, which is two flush intervals.
 const PURGE_PAUSE_MAX: Duration = Duration::from_secs(125);
-/// The most data that one compaction should rewrite, because RocksDB's own compactions wait for it.
+/// The most data that a compaction should rewrite, because RocksDB's own compactions wait for it.
 const PART_BYTES_MAX: u64 = 512 << 20;
 
 /// The thread that reclaims space. Dropping this stops it, along with all other background work of the database.

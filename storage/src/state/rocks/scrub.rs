@@ -1,7 +1,8 @@
-//! Verifies the checksums of all rows, one part of the keys at a time.
+//! The *scrub*, which reads all rows to verify their checksums, so that corruption is found even in rows that nothing
+//! else reads. It works through the keys one part at a time.
 //!
 //! # Contract
-//! A scrub in the background saves the first key of the part that it is reading. The next one begins there and wraps
+//! A scrub in the background saves the first key of the part that it is reading. The next scrub begins there and wraps
 //! around, so a node that restarts before each scrub ends still covers all rows. The position is only a hint: it is not
 //! synced, and any content is valid.
 

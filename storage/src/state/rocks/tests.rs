@@ -314,7 +314,7 @@ fn every_flipped_bit_is_detected_or_harmless() {
             batch.put(
                 format!("blob {}", number % 9).as_bytes(),
                 &number.to_be_bytes().repeat(700),
-            )
+            );
         });
         subject.store().write(&[blob]).expect("the write succeeds");
         if number % 1500 == 0 {
@@ -667,7 +667,7 @@ fn prefix_filters_never_hide_existing_rows() {
     }
     for number in 0..500 {
         let entity = keys::entity_rows(7, &namespace, &format!("w{number}"));
-        assert!(!store.probe()(&entity));
+        assert!(!store.empty_range_check()(&entity));
         let count = |range: &KeyRange| {
             let mut rows = 0;
             let mut counted = |_: &[u8], _: &[u8]| {

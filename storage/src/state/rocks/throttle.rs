@@ -7,7 +7,8 @@
 //! RocksDB stops all writes while level 0 has too many files. The files of a snapshot may go there, and compacting
 //! them can take minutes, so the throttle raises that limit by their number until they are gone.
 //!
-//! The throttle also measures the *pressure*, which lets the node slow new work before RocksDB slows all writes.
+//! The throttle also measures the *pressure*: how close RocksDB is to delaying writes. This lets the node slow new work
+//! before RocksDB slows all writes.
 
 use std::io;
 use std::sync::Arc;

@@ -144,7 +144,7 @@ impl BufferedWriter {
         (snapshot, overlay)
     }
 
-    /// Returns the writes that a later read of RocksDB may lack. That read may also include some of them.
+    /// Returns the writes that a later read of RocksDB may not include. That read may also include some of them.
     pub fn undrained(&self) -> Overlay {
         let buffers = self.shared.buffers.lock();
         Overlay::new(buffers.frozen.as_ref().map(|(buffer, _)| buffer), &buffers.active)

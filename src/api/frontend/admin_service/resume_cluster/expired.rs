@@ -1,9 +1,10 @@
 //! Counts the runs that retention deletes when a hold ends.
 //!
 //! # Contract
-//! Some runs of a busy cluster expire during any outage, so they need a confirmation only if the cluster has been
-//! stopped for long: since an old restore point, or since a hold began. A namespace that cannot be counted in time is
-//! treated as if it had expired runs.
+//! `ResumeCluster` asks the operator to confirm these deletions only if the cluster has been stopped for a long time,
+//! counted from its restore point or from the start of the hold. A short stop needs no confirmation, because some runs
+//! of a busy cluster expire during any outage. A namespace that cannot be counted in time is treated as if it had
+//! expired runs.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ const LINE_BYTES_MAX: usize = 300;
 /// Returns a note about the expired runs, if there are any.
 ///
 /// # Errors
-/// `FAILED_PRECONDITION` if their deletion needs a confirmation that the request lacks.
+/// `FAILED_PRECONDITION` if their deletion needs a confirmation that the request does not give.
 pub(super) async fn check(
     admin: &Admin,
     view: &MetaView,
@@ -40,8 +41,8 @@ pub(super) async fn check(
         .cluster
         .restore
         .as_ref()
-        .filter(|it| it.resumed.is_none())
-        .and_then(|it| it.point_time);
+        .filter(|restore| restore.resumed.is_none())
+        .and_then(|restore| restore.point_time);
     let held = view
         .cluster
         .hold

@@ -1,8 +1,9 @@
 //! Tells standbys that a read-only hold ends, before the cluster accepts a write.
 //!
 //! # Contract
-//! A switchover takes a point with `read_only_since` for one with every write. So the newest stored point must lack it
-//! when writes begin again. A store that is down delays the resume, but does not prevent it.
+//! `standby promote --switchover` assumes that a restore point with `read_only_since` contains every write of the
+//! cluster. Before writes begin again, `ResumeCluster` therefore waits until a newer point without that field is
+//! stored. If the backup store is down, the resume is delayed, but still succeeds.
 
 use std::time::Duration;
 
@@ -63,8 +64,8 @@ pub(super) async fn announce_end(admin: &Admin, view: &MetaView, deadline: Insta
     let is_stored = matches!(timeout(limit, wait).await, Ok(Some(())));
     Ok((!is_stored).then(|| {
         format!(
-            "{} has no point yet that shows the end of the read-only hold. Until it has one, `standby promote \
-             --switchover` would lose the new writes; see `bristlecone backup status`",
+            "{} has no restore point yet that shows the end of the read-only hold. Until it has one, `standby \
+             promote --switchover` would lose the new writes; see `bristlecone backup status`",
             target.uri
         )
     }))
@@ -73,6 +74,7 @@ pub(super) async fn announce_end(admin: &Admin, view: &MetaView, deadline: Insta
 /// Returns whether the newest point has the metadata up to `index`, and does not promise every write.
 async fn is_announced(admin: &Admin, repository: &Repository, index: u64) -> std::result::Result<bool, Error> {
     let point = repository.read_point(&newest_point(admin, repository).await?).await?;
-    let has_index = |at: &GroupPosition| at.extent.is_some_and(|it| it.group_id == META_GROUP) && at.index >= index;
+    let has_index =
+        |at: &GroupPosition| at.extent.is_some_and(|extent| extent.group_id == META_GROUP) && at.index >= index;
     Ok(point.read_only_since.is_none() && point.groups.iter().any(has_index))
 }

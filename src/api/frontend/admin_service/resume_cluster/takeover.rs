@@ -1,15 +1,20 @@
-//! Decides whether a resume replaces another cluster, and writes the record that stops that one.
+//! Decides whether `ResumeCluster` makes this cluster replace another, and writes the *takeover record* that stops the
+//! other cluster.
+//!
+//! The record is stored among the backups of the replaced cluster, whose nodes stop running workflows when they see it.
+//! The cluster that wrote the record is the replaced cluster's *successor*.
 //!
 //! # Contract
-//! Only a request that names the other cluster, or a successor of it, writes a record or undoes one. The record is in
-//! the metadata before the hold ends, so a store that is down delays it, but not the resume.
+//! Only a request that names the other cluster, or a successor of it, writes a record or undoes one. The record is
+//! saved in the metadata before the hold ends. If the backup store is down, the cluster still resumes, and its nodes
+//! write the record later.
 //!
-//! The records are listed again after the write. So of two successors that can reach the store, at most one resumes
-//! without naming the other.
+//! The records are listed again after the write. If two successors resume concurrently and both can reach the store, at
+//! least one sees the other's record, so at most one resumes without naming the other.
 
 use std::collections::BTreeSet;
 
-use bristlecone_backup::agent::{Lineage, ListedTakeover};
+use bristlecone_backup::agent::{Lineage, ListedTakeover, replaced_id};
 use bristlecone_engine::metadata::hold::HoldKind;
 use bristlecone_engine::metadata::{MetaView, backup};
 use bristlecone_proto::admin::ResumeClusterRequest;
@@ -18,6 +23,7 @@ use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::meta_call;
 use bristlecone_proto::record::{Hold, Restore};
 use bristlecone_proto::reply;
+use bristlecone_runtime::planted;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -29,7 +35,7 @@ pub(super) enum Intent<'a> {
     None,
     /// The operator has declined a takeover, and any that is unfinished.
     Decline,
-    /// This cluster replaces the source of its restore, and the named successor of that.
+    /// This cluster replaces the source of its restore, and the source's successor if the request names one.
     TakeOver(&'a Restore),
     /// This cluster undoes its own replacement, and replaces the named successor in turn.
     TakeBack,
@@ -54,21 +60,24 @@ pub(super) fn intent<'a>(view: &'a MetaView, request: &ResumeClusterRequest, lin
     if request.no_take_over && !named.is_empty() {
         return Err(reply::invalid_argument("pass either --take-over or --no-take-over"));
     }
+
     let rivals = rivals(view, lineage);
     let overlooks_rival = !rivals.is_empty() && !rivals.contains(named);
     let is_successor = named != view.cluster.cluster_id
-        && (!lineage.written_by(named).is_empty() || view.takeovers.iter().any(|it| it.successor_id == named));
+        && (!lineage.written_by(named).is_empty()
+            || view.takeovers.iter().any(|takeover| takeover.successor_id == named));
     if let Some(takeover) = view.replaced_by() {
         if is_successor && !overlooks_rival && request.force {
             return Ok(Intent::TakeBack);
         }
         let successor_id = rivals.first().copied().unwrap_or(&takeover.successor_id);
         return refuse(format!(
-            "cluster {successor_id} has taken over this cluster's workflows. To return here without losing its work, \
-             fail back as in docs/operate/standby.md. To discard all of that work and stop that cluster, pass \
-             --take-over {successor_id} --force"
+            "cluster {successor_id} has taken over this cluster's workflows. To return them to this cluster without \
+             losing the work done there, fail back as in docs/operate/standby.md. To discard all of that work and \
+             stop that cluster, pass --take-over {successor_id} --force"
         ));
     }
+
     match view.cluster.restore.as_ref().filter(|restore| !restore.is_clone) {
         _ if request.no_take_over => Ok(Intent::Decline),
         Some(restore)
@@ -81,23 +90,26 @@ pub(super) fn intent<'a>(view: &'a MetaView, request: &ResumeClusterRequest, lin
         }
         // The command that took the workflows back is repeated, or continued with another successor.
         _ if is_successor && request.force => Ok(Intent::TakeBack),
-        _ if is_successor => refuse(format!("this discards the work of cluster {named}; pass --force too")),
+        _ if is_successor => refuse(format!(
+            "taking over discards the work of cluster {named}; to confirm that, pass --force too"
+        )),
         Some(Restore {
             source_cluster_id: source,
             ..
         }) if !named.is_empty() => refuse(format!(
-            "this cluster was restored from cluster {source}, and finds no successor with that id"
+            "cannot take over from cluster {named}: this cluster was restored from cluster {source}, which has no \
+             successor with that id; check the value of --take-over"
         )),
-        None if !named.is_empty() => {
-            refuse("only a restored or promoted cluster that is no clone can take over; check --address".into())
-        }
+        None if !named.is_empty() => refuse(
+            "cannot take over: this cluster is a clone, or was not created from a backup; check --address".into(),
+        ),
         Some(Restore {
             source_cluster_id: source,
             resumed: None,
             ..
         }) if !request.force => refuse(format!(
-            "this cluster was restored from cluster {source}. If it replaces that one, pass --take-over {source}, \
-             which stops that one once it reads its backups. Otherwise pass --no-take-over"
+            "this cluster was restored from cluster {source}. To replace the original cluster, pass --take-over \
+             {source}, which stops the original as soon as it checks its backup store. Otherwise pass --no-take-over"
         )),
         Some(_) | None => Ok(Intent::None),
     }
@@ -122,11 +134,13 @@ impl Resume<'_> {
     /// # Errors
     /// The metadata cannot be changed, or a further successor must be named.
     pub async fn carry_out(&self, intent: Intent<'_>, notes: &mut Vec<String>) -> Result<bool> {
-        let (Self { admin, view, .. }, named) = (self, &self.request.take_over);
+        let Self { admin, view, .. } = self;
+        let named = &self.request.take_over;
         let (required, optional) = match intent {
             Intent::None => {
                 let is_undecided = view.hold() == Some(HoldKind::Restored) && !view.is_clone();
-                let note = "without --take-over, the source of the restore runs its workflows again if it starts";
+                let note = "without --take-over, the cluster from which this cluster was restored will run the same \
+                     workflows if it starts again";
                 notes.extend(is_undecided.then(|| note.to_owned()));
                 return Ok(false);
             }
@@ -141,16 +155,18 @@ impl Resume<'_> {
         };
         if required.is_empty() {
             notes.push(format!(
-                "no backups of cluster {named} were found, so no record can stop it. Stop it yourself"
+                "no backups of cluster {named} were found, so there is nowhere to write the takeover record that \
+                 would stop it. Stop it yourself"
             ));
         }
-        let optional = Vec::from_iter(optional.iter().filter(|it| !self.is_repeated(it)));
+
+        let optional = Vec::from_iter(optional.iter().filter(|takeover| !self.is_repeated(takeover)));
         let optional = join_all(
             optional
                 .into_iter()
                 .map(|takeover| admin.backup.write_takeover(takeover)),
         );
-        let (outcomes, _) = futures::join!(join_all(required.iter().map(|it| self.store(it))), optional);
+        let (outcomes, _) = futures::join!(join_all(required.iter().map(|takeover| self.store(takeover))), optional);
         let failures: Vec<_> = outcomes.into_iter().collect::<Result<_>>()?;
         let is_stored = failures.contains(&None);
         let has_failed = failures.iter().any(Option::is_some);
@@ -158,6 +174,7 @@ impl Resume<'_> {
         if is_stored {
             notes.extend(self.list_again(intent).await?);
         }
+
         // Unless it is read-only, the other cluster may be running unseen: an idle one stores no points.
         let is_read_only = matches!(intent, Intent::TakeOver(restore) if restore.read_only_since.is_some());
         if is_stored && view.is_held() && (self.request.force || !is_read_only) {
@@ -178,7 +195,7 @@ impl Resume<'_> {
         let own = state
             .inherited
             .iter()
-            .filter_map(|it| it.target.as_ref())
+            .filter_map(|schedule| schedule.target.as_ref())
             .map(|target| &target.uri);
         let uris = BTreeSet::from_iter(own.chain([&restore.source_backup_uri]).filter(|uri| !uri.is_empty()));
         let record = self
@@ -203,11 +220,8 @@ impl Resume<'_> {
         let state = &self.view.backup;
         let named = &self.request.take_over;
         let mut records = self.records_for_successor(named, "");
-        if let Some(target) = state
-            .target
-            .as_ref()
-            .or(state.former_targets.last())
-            .filter(|_| records.is_empty())
+        if records.is_empty()
+            && let Some(target) = state.target.as_ref().or(state.former_targets.last())
         {
             let record = Some(self.admin.backup.new_takeover(named, ""));
             records.push(UnwrittenTakeover {
@@ -219,7 +233,7 @@ impl Resume<'_> {
         let others = BTreeSet::from_iter(
             self.undone()
                 .into_iter()
-                .map(|it| &it.successor_id)
+                .map(|takeover| &takeover.successor_id)
                 .filter(|id| *id != named),
         );
         records.extend(others.into_iter().flat_map(|id| self.records_for_successor(id, "")));
@@ -229,8 +243,14 @@ impl Resume<'_> {
     /// Returns a record for each store in which that cluster is known as a successor.
     fn records_for_successor(&self, id: &str, point_id: &str) -> Vec<UnwrittenTakeover> {
         let record = Some(self.admin.backup.new_takeover(id, point_id));
-        let concerns = |it: &&ListedTakeover| it.name.successor_id == id || it.replaced_id == id;
-        let uris = BTreeSet::from_iter(self.lineage.records.iter().filter(concerns).map(|it| it.uri.clone()));
+        let concerns = |listed: &&ListedTakeover| listed.name.successor_id == id || listed.replaced_id == id;
+        let uris = BTreeSet::from_iter(
+            self.lineage
+                .records
+                .iter()
+                .filter(concerns)
+                .map(|listed| listed.uri.clone()),
+        );
         uris.into_iter()
             .map(|uri| UnwrittenTakeover {
                 uri,
@@ -252,7 +272,7 @@ impl Resume<'_> {
             .backup
             .unwritten_takeovers
             .iter()
-            .find(|it| it.uri == *uri && replaced_id(it) == replaced);
+            .find(|unwritten| unwritten.uri == *uri && replaced_id(unwritten) == replaced);
         let takeover = earlier.unwrap_or(takeover);
         self.change(change::Kind::AddTakeover(takeover.clone())).await?;
         match self.admin.backup.write_takeover(takeover).await {
@@ -276,12 +296,15 @@ impl Resume<'_> {
         !self.view.is_held()
             && own
                 .iter()
-                .any(|it| it.uri == takeover.uri && it.replaced_id == replaced_id(takeover))
+                .any(|listed| listed.uri == takeover.uri && listed.replaced_id == replaced_id(takeover))
     }
 
     /// Fails if there is a further successor. If this cluster runs already, it returns a note instead. It also returns
     /// one for each store that has begun to fail.
     async fn list_again(&self, intent: Intent<'_>) -> Result<Vec<String>> {
+        if planted!(RivalSuccessorIgnored) {
+            return Ok(Vec::new());
+        }
         let mut lineage = self.admin.backup.lineage().await;
         let named = &self.request.take_over;
         lineage
@@ -293,7 +316,7 @@ impl Resume<'_> {
         match intent {
             _ if !self.view.is_held() => Ok([lineage.warnings(), vec![rejection.message]].concat()),
             Intent::TakeOver(restore) if restore.source_cluster_id == *named && restore.resumed.is_none() => {
-                // The two were resumed at the same time. This one stays held, so it is no successor.
+                // The two were resumed at the same time. This one stays held, so it is not a successor.
                 let mut own = lineage.written_by(&self.view.cluster.cluster_id);
                 own.retain(|record| record.replaced_id == *named);
                 self.admin.backup.delete_takeovers(own).await;
@@ -307,7 +330,8 @@ impl Resume<'_> {
 
     /// Undoes takeovers of this cluster. An operator's hold takes their place, whose end begins a grace period.
     async fn undo(&self) -> Result<()> {
-        let (Self { admin, lineage, .. }, undone) = (self, self.undone());
+        let Self { admin, lineage, .. } = self;
+        let undone = self.undone();
         admin
             .meta
             .call(meta_call::Kind::Hold(Hold::default()), self.deadline)
@@ -320,7 +344,7 @@ impl Resume<'_> {
             lineage
                 .records
                 .iter()
-                .filter(|it| undone.iter().any(|undone| undone.id == it.name.id)),
+                .filter(|listed| undone.iter().any(|undone| undone.id == listed.name.id)),
         );
         admin.backup.delete_takeovers(listed).await;
         admin
@@ -329,7 +353,7 @@ impl Resume<'_> {
             .replaced_by()
             .map_or(Ok(()), |Takeover { successor_id, .. }| {
                 Err(self.unfinished(&format!(
-                    "cluster {successor_id} has taken over too; repeat the command with that id"
+                    "cluster {successor_id} has taken over too; repeat the command with that id in --take-over"
                 )))
             })
     }
@@ -341,14 +365,14 @@ impl Resume<'_> {
             .view
             .takeovers
             .iter()
-            .filter(|it| !self.view.backup.undone_takeovers.contains(&it.id));
+            .filter(|takeover| !self.view.backup.undone_takeovers.contains(&takeover.id));
         in_force.filter(|takeover| is_stopped(&takeover.successor_id)).collect()
     }
 
     fn unfinished(&self, reason: &str) -> Rejection {
         let named = &self.request.take_over;
         reply::failed_precondition(format!(
-            "cluster {named} is being stopped, but this one is still held: {reason}"
+            "cluster {named} is being stopped, but this cluster is still held: {reason}"
         ))
     }
 
@@ -363,20 +387,16 @@ impl Resume<'_> {
 
 /// Returns the other successors that may run these workflows, except those that an earlier command has named.
 fn rivals<'a>(view: &MetaView, lineage: &'a Lineage) -> BTreeSet<&'a str> {
-    // The source may have been a successor itself. The first resume has its own checks of that one.
+    // The source may have been a successor itself. The first resume checks the source separately, in `check_source`.
     let source = view
         .cluster
         .restore
         .iter()
-        .filter(|it| it.resumed.is_none())
-        .map(|it| it.source_cluster_id.as_str());
+        .filter(|restore| restore.resumed.is_none())
+        .map(|restore| restore.source_cluster_id.as_str());
     let named = view.backup.unwritten_takeovers.iter().map(replaced_id);
     let known = Vec::from_iter(source.chain(named).chain([view.cluster.cluster_id.as_str()]));
     lineage.current().into_iter().filter(|id| !known.contains(id)).collect()
-}
-
-fn replaced_id(takeover: &UnwrittenTakeover) -> &str {
-    takeover.record.as_ref().map_or("", |record| &record.cluster_id)
 }
 
 #[cfg(test)]
@@ -442,7 +462,7 @@ mod tests {
         assert!(outcome(&view, "b", true).contains("no successor with that id"));
         assert!(outcome(&view, "a", false).starts_with("TakeOver"));
         view.cluster.restore.get_or_insert_default().is_clone = true;
-        assert!(outcome(&view, "a", true).contains("no clone"));
+        assert!(outcome(&view, "a", true).contains("is a clone, or was not created from a backup"));
         assert_eq!(outcome(&view, "", false), "None");
     }
 

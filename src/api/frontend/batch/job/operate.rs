@@ -172,7 +172,8 @@ impl Executor<'_> {
                     identity: operation.identity.clone(),
                 };
                 match api::update_workflow_execution_options::handle(frontend, call, update).await {
-                    // The override names a version that the workflow's task queue lacks, or no version at all.
+                    // The override names a version that does not include the workflow's task queue, or no version at
+                    // all.
                     Err(rejection) if rejection.code == code::FAILED_PRECONDITION => {
                         return Err(OperationError::Permanent(rejection.message));
                     }

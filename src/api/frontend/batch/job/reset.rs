@@ -118,7 +118,7 @@ async fn find_workflow_task(
                     && activity
                         .activity_type
                         .as_ref()
-                        .is_some_and(|it| it.name == activity_type)
+                        .is_some_and(|scheduled_type| scheduled_type.name == activity_type)
                 {
                     return Ok(activity.workflow_task_completed_event_id);
                 }

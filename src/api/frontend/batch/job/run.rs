@@ -171,7 +171,7 @@ impl Run<'_> {
         let mut in_flight: FuturesUnordered<_> = left
             .by_ref()
             .take(self.concurrency)
-            .map(|it| self.process_target(it))
+            .map(|target| self.process_target(target))
             .collect();
         let mut ticks = interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -181,7 +181,7 @@ impl Run<'_> {
                 done = in_flight.next() => match done {
                     Some((target, outcome)) => {
                         progress.done(&target, outcome);
-                        in_flight.extend(left.next().map(|it| self.process_target(it)));
+                        in_flight.extend(left.next().map(|target| self.process_target(target)));
                     }
                     None => return Ok(()),
                 },

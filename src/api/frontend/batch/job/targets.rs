@@ -66,13 +66,18 @@ impl Targets<'_> {
                 ..Progress::default()
             });
         }
-        let Some(filter) = &self.current_filter().await?.filter(|_| self.plan.is_none()) else {
-            let total_estimate = i64::try_from(self.named().len()).unwrap_or(i64::MAX);
-            return Ok(Progress {
-                total_estimate,
-                ..Progress::default()
-            });
+        let filter = self.current_filter().await?;
+        let filter = match &filter {
+            Some(filter) if self.plan.is_none() => filter,
+            _ => {
+                let total_estimate = i64::try_from(self.named().len()).unwrap_or(i64::MAX);
+                return Ok(Progress {
+                    total_estimate,
+                    ..Progress::default()
+                });
+            }
         };
+
         let visibility = self.frontend.visibility();
         let count = visibility.count(self.namespace_id, filter, Instant::now() + QUICK_SEARCH_TIME);
         let newest = newest_start(
@@ -290,12 +295,12 @@ impl Targets<'_> {
             .plan
             .iter()
             .flat_map(|plan| &plan.runs)
-            .map(|it| (&it.business_id, &it.run_id, it.open_since));
+            .map(|run| (&run.business_id, &run.run_id, run.open_since));
         let listed = self
             .request
             .executions
             .iter()
-            .map(|it| (&it.workflow_id, &it.run_id, None))
+            .map(|execution| (&execution.workflow_id, &execution.run_id, None))
             .chain(planned);
         listed
             .filter(|&(id, run_id, _)| seen.insert((id.as_str(), if resets { "" } else { run_id.as_str() })))

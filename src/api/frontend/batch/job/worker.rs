@@ -18,6 +18,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bristlecone_runtime::Tasks;
 
 use crate::frontend::batch::progress::{json, payloads};
+use crate::frontend::history::corrupt_history;
 use crate::frontend::{Call, Frontend, entity_id, workflow_service as api};
 use bristlecone_base::in_flight::InFlight;
 use bristlecone_engine::routing::EventOrder;
@@ -190,7 +191,7 @@ impl Worker<'_> {
                 )
                 .await?;
             for batch in page.batches {
-                let batch = History::decode(batch).unwrap_or_default();
+                let batch = History::decode(batch).map_err(|_| corrupt_history())?;
                 events.extend(batch.events.into_iter().filter(|event| event.event_id >= next));
             }
             next = page.next_event_id;

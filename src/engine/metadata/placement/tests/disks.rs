@@ -108,7 +108,7 @@ impl Model {
                 let bytes = actual.data_bytes.cast_signed();
                 let before = std::mem::replace(&mut actual.voters, planned.clone());
                 actual.leader = Some(shard.preferred_leader)
-                    .filter(|it| planned.contains(it))
+                    .filter(|leader| planned.contains(leader))
                     .unwrap_or(*planned.first().unwrap());
                 for target in &planned - &before {
                     self.store(target, bytes);

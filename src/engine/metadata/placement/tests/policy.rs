@@ -219,13 +219,13 @@ fn random_changes_converge_to_the_best_spread() {
                     assert_eq!(model.share(node), (0, 0));
                     model.revive();
                 }
-                2 => drop(model.configure(|it| {
-                    it.replication_factor = Some(rng.random_range(0..3_u32) * 2 + 1);
-                    it.force = true;
+                2 => drop(model.configure(|change| {
+                    change.replication_factor = Some(rng.random_range(0..3_u32) * 2 + 1);
+                    change.force = true;
                 })),
                 3 => {
                     let region = format!("r{}", rng.random_range(0..regions));
-                    drop(model.configure(|it| it.preferred_region = Some(region)));
+                    drop(model.configure(|change| change.preferred_region = Some(region)));
                 }
                 _ if nodes.len() < 47 => {
                     let count = rng.random_range(1..=3);
@@ -465,15 +465,18 @@ fn lowering_the_replication_factor_to_one_needs_force() {
     let mut model = Model::new(3, 1, 3);
     assert!(
         model
-            .configure(|it| it.replication_factor = Some(1))
+            .configure(|change| change.replication_factor = Some(1))
             .unwrap_err()
             .contains("--force")
     );
     model
-        .configure(|it| (it.replication_factor, it.force) = (Some(1), true))
+        .configure(|change| {
+            change.replication_factor = Some(1);
+            change.force = true;
+        })
         .unwrap();
     model
-        .configure(|it| it.replication_factor = Some(1))
+        .configure(|change| change.replication_factor = Some(1))
         .expect("nothing changes");
 }
 
@@ -621,11 +624,13 @@ fn leaders_and_a_voter_stay_in_the_preferred_region() {
     let mut model = Model::in_places("w/a x/a y/a z/a w/b x/b", 3);
     assert!(
         model
-            .configure(|it| it.preferred_region = Some("v".into()))
+            .configure(|change| change.preferred_region = Some("v".into()))
             .unwrap_err()
             .contains("no member")
     );
-    model.configure(|it| it.preferred_region = Some("z".into())).unwrap();
+    model
+        .configure(|change| change.preferred_region = Some("z".into()))
+        .unwrap();
     model.settle();
     assert_eq!(model.share(4), (6, 6));
     assert!(model.request(4, 1).is_err());
@@ -672,24 +677,29 @@ fn a_voter_is_not_dropped_after_all_if_the_quorum_has_come_to_need_it() {
     assert_eq!(model.next_move(), Some((2, 0)));
 }
 
+bristlecone_runtime::must_detect!(
+    a_voter_is_not_dropped_after_all_if_the_quorum_has_come_to_need_it,
+    NeededVoterDropped
+);
+
 #[test]
 fn settings_are_validated() {
     let mut model = Model::in_places("a b c", 3);
     assert!(
         model
-            .configure(|it| it.replication_factor = Some(2))
+            .configure(|change| change.replication_factor = Some(2))
             .unwrap_err()
             .contains("1, 3 or 5")
     );
     assert!(
         model
-            .configure(|it| it.replication_factor = Some(5))
+            .configure(|change| change.replication_factor = Some(5))
             .unwrap_err()
             .contains("needs 5 nodes")
     );
     for seconds in [-1, 0, 4, i64::MAX] {
         model
-            .configure(|it| it.rebuild_after = Some(prost_types::Duration { seconds, nanos: 0 }))
+            .configure(|change| change.rebuild_after = Some(prost_types::Duration { seconds, nanos: 0 }))
             .unwrap_err();
     }
     assert_eq!(settings(&model.view.cluster).rebuild_after.unwrap().seconds, 600);
@@ -699,7 +709,7 @@ fn settings_are_validated() {
 fn a_freeze_stops_all_but_needed_moves_and_the_forecast_shows_the_rest() {
     let mut model = Model::in_places("a b c", 3);
     assert_eq!(forecast(&model.view, &model.observed), Default::default());
-    model.configure(|it| it.is_frozen = Some(true)).unwrap();
+    model.configure(|change| change.is_frozen = Some(true)).unwrap();
     model.join("a b c");
     assert!(!model.plan());
     let forecast = forecast(&model.view, &model.observed);
@@ -803,10 +813,10 @@ fn a_node_that_returns_after_a_rebuild_gets_its_share_despite_earlier_requests()
         model
             .view
             .shards()
-            .filter(|it| it.replicas.contains(&4))
-            .map(|it| it.group_id),
+            .filter(|shard| shard.replicas.contains(&4))
+            .map(|shard| shard.group_id),
     );
-    model.configure(|it| it.is_frozen = Some(true)).unwrap();
+    model.configure(|change| change.is_frozen = Some(true)).unwrap();
     for group in shards {
         let shard = requested_move(&model.view, &model.observed, group, Move { source: 4, target: 1 });
         model.put(shard.unwrap().unwrap()).unwrap();
@@ -815,7 +825,7 @@ fn a_node_that_returns_after_a_rebuild_gets_its_share_despite_earlier_requests()
     model.silence(&[1], Duration::MAX);
     model.settle();
     model.revive();
-    model.configure(|it| it.is_frozen = Some(false)).unwrap();
+    model.configure(|change| change.is_frozen = Some(false)).unwrap();
     model.settle();
     assert_eq!((model.share(1).0, model.share(4).0), (3, 3));
 }
@@ -836,7 +846,7 @@ fn messages_name_nodes_regions_and_times_as_an_operator_does() {
     );
     assert!(
         model
-            .configure(|it| it.preferred_region = Some("v".into()))
+            .configure(|change| change.preferred_region = Some("v".into()))
             .unwrap_err()
             .contains("east, west)")
     );

@@ -37,7 +37,7 @@ pub(super) fn check_condition(entity: &Entity, input: &Input, meta: &MetaView) -
     let base = reset
         .request
         .as_ref()
-        .and_then(|it| entity.runs.get(&it.workflow_execution.as_ref()?.run_id));
+        .and_then(|request| entity.runs.get(&request.workflow_execution.as_ref()?.run_id));
     match base.zip(entity.current().filter(|run| run.is_running())) {
         Some((base, open)) if !is_same_workflow(base, open) => Err(reply::not_found(
             "the workflow id has been reused, and a reset would terminate the new workflow",

@@ -12,6 +12,7 @@ use bristlecone_proto::time::nanos;
 use bristlecone_proto::{node, record};
 
 use crate::shard::actor::Actor;
+use crate::shard::actor::barrier::Freshness;
 use crate::shard::delivery::Delivery;
 use crate::shard::mailbox::{Body, Claim, ReplyTo, ShardMessage};
 use crate::shard::pending::PostCommit;
@@ -20,53 +21,66 @@ use crate::shard::{CallError, EntityKey};
 
 impl Actor {
     /// Starts the claimed task. The outcome and the delivery wait for the batch to commit.
-    pub(super) fn decide_claim(&mut self, key: &EntityKey, entity: EntityId, claim: Claim, mut input: Input) {
+    pub(super) fn decide_claim(
+        &mut self,
+        key: &EntityKey,
+        entity: EntityId,
+        claim: Claim,
+        mut input: Input,
+        freshness: Freshness,
+    ) {
         if claim.task.query_id != 0 {
             return self.claim_query(key, claim);
         }
+
         let is_namespace_held = self.is_namespace_held(&entity);
-        if is_namespace_held && !self.passed_barrier {
+        if is_namespace_held && freshness == Freshness::MayBeStale {
             return self.claim_after_barrier(key, entity, claim, input);
         }
-        if self.is_held || is_namespace_held {
+        if self.phase.is_held() || is_namespace_held {
             // The task is offered again when the hold ends.
             return self.defer_claim(key, claim, Outcome::Stale, None);
         }
         if self.is_from_failed_batch(key, &claim) {
             return self.defer_claim(key, claim, Outcome::Stale, None);
         }
-        self.backlog.on_poll(&claim.queue);
+
+        self.mirrors.backlog.on_poll(&claim.queue);
         if !self.admit_claim(key, &claim, &mut input) {
             return self.defer_claim(key, claim, Outcome::NoPermit, None);
         }
-        let reply = match self.step(key, &entity, &input, 0) {
+        let reply = match self.step(key, &entity, &input, 0, freshness) {
             Ok((reply, _)) => reply,
             Err(CallError::StaleMetadata) => return self.claim_after_barrier(key, entity, claim, input),
             Err(_) => return self.defer_claim(key, claim, Outcome::Retry, None),
         };
         self.redeem_ticket(&claim, &input);
+
         let (outcome, delivery) = match reply.kind {
             Some(ReplyKind::WorkflowTaskStarted(started)) => (
                 Outcome::Started,
                 Some(self.take_workflow_task(key, &entity, &claim, started)),
             ),
             Some(ReplyKind::ActivityStarted(started)) => {
-                self.backlog.on_dispatched(&claim.queue);
+                self.mirrors.backlog.on_dispatched(&claim.queue);
                 (Outcome::Started, Some(Delivery::Activity(started)))
             }
             Some(ReplyKind::Done(_)) if claim.queue.kind() == node::TaskKind::StartQueue => {
-                self.backlog.on_dispatched(&claim.queue);
+                self.mirrors.backlog.on_dispatched(&claim.queue);
                 (Outcome::Started, None)
             }
             Some(ReplyKind::Rejected(rejection)) if versioning::is_misrouted(&rejection) => {
                 metrics::counter!("task_claims_misrouted").increment(1);
-                self.backlog.on_misrouted_claim(&entity.namespace_id, &claim.task_key());
+                self.mirrors
+                    .backlog
+                    .on_misrouted_claim(&entity.namespace_id, &claim.task_key());
                 (Outcome::Misrouted, None)
             }
             _ => {
                 let attempt = claim.task.attempt;
                 let stamp = claim.task.stamp;
-                self.backlog
+                self.mirrors
+                    .backlog
                     .on_stale_claim(&entity.namespace_id, &claim.task_key(), attempt, stamp);
                 (Outcome::Stale, None)
             }
@@ -97,15 +111,16 @@ impl Actor {
         claim: &Claim,
         started: Box<WorkflowTaskStarted>,
     ) -> Delivery {
-        self.backlog.take(&entity.namespace_id, claim.task_key(), || {
+        self.mirrors.backlog.take(&entity.namespace_id, claim.task_key(), || {
             let run = self.entities.loaded(key)?.entity.runs.get(&claim.task.run_id)?;
             (run.soft_start.is_some() && run.speculative.is_none()).then(|| claim.task_row(entity))
         });
-        self.backlog.on_dispatched(&claim.queue);
+        self.mirrors.backlog.on_dispatched(&claim.queue);
         let waited = self
             .now()
             .saturating_sub(claim.task.scheduled_time.as_ref().map_or(i64::MAX, nanos));
-        self.commits
+        self.batch
+            .commits
             .task_started(Duration::from_nanos(u64::try_from(waited).unwrap_or(0)));
         let queries = self.attach_queries(key, started.token.as_ref().map_or("", |token| &token.run_id));
         Delivery::Workflow(Box::new(WorkflowDelivery {
@@ -117,12 +132,13 @@ impl Actor {
 
     fn claim_query(&mut self, key: &EntityKey, claim: Claim) {
         let id = claim.task.query_id;
-        let target = self.queries.target_version(id, &self.ctx.meta.borrow());
+        let target = self.waiting.queries.target_version(id, &self.ctx.meta.borrow());
         if !claim.task.sticky && target.is_some_and(|target| target != claim.poll.worker_version) {
-            self.pending.defer(PostCommit::OfferQuery(id));
+            self.batch.pending.defer(PostCommit::OfferQuery(id));
             return self.defer_claim(key, claim, Outcome::Misrouted, None);
         }
         let delivery = self
+            .waiting
             .queries
             .claim(id, self.ctx.me)
             .map(|task| Delivery::Query(Box::new(task)));
@@ -137,7 +153,7 @@ impl Actor {
     /// Finishes a claim when the batch commits. The delivery takes its events from the cache, if they are there.
     fn defer_claim(&mut self, key: &EntityKey, claim: Claim, outcome: Outcome, delivery: Option<Delivery>) {
         let delivery = delivery.map(|delivery| delivery.with_cached_events(&mut self.entities, key));
-        self.pending.defer(PostCommit::Claim {
+        self.batch.pending.defer(PostCommit::Claim {
             claim: Box::new(claim),
             outcome,
             delivery,

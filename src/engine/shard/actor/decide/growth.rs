@@ -1,4 +1,7 @@
-//! Classifies steps by what they add to the disks, for `shard::quotas`.
+//! Classifies a step by how much it adds to the disks, and by whether it is new work or continues running work.
+//!
+//! `guard.rs` passes the result to `shard::quotas`, which stops new work before running work. Steps that only free
+//! space are always accepted, so that a full namespace can be cleaned up.
 
 use bristlecone_machine::input::{Class, Properties, Writer};
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
@@ -9,7 +12,7 @@ use bristlecone_proto::entity::{Input, import};
 
 use crate::shard::quotas::Work;
 
-/// A step of up to this many bytes is small. Larger ones fill the disks even if they only overwrite rows.
+/// A step of up to this many bytes is small. Larger steps fill the disks even if they only overwrite rows.
 const SMALL_BYTES: usize = 8 << 10;
 /// The largest step in which a batch job records its progress.
 const JOB_STEP_BYTES_MAX: usize = 128 << 10;
@@ -26,8 +29,9 @@ pub fn change(step: &Step) -> Usage {
     change.unwrap_or_default()
 }
 
-/// Returns the kind of work that a step of `bytes` is, and the usage that it needs room for. Returns `None` if it is
-/// always accepted. A step that stages a part of a run needs room for the rest too. `change` is the step's [`change`].
+/// Returns the kind of work that a step of `bytes` is, and the usage that it needs room for. Returns `None` if the step
+/// is always accepted. If the step *stages* (writes in advance) one part of a large run, it needs room for the
+/// remaining parts too. `change` is the step's [`change`].
 pub fn demand(input: &Input, step: &Step, change: Usage, bytes: usize) -> Option<(Work, Usage)> {
     match rest_of_staged_run(input, step) {
         Some(rest) => Some((Work::New, change + rest)),
@@ -69,6 +73,7 @@ fn work(input: &Input, step: &Step, change: Usage, bytes: usize) -> Option<Work>
     if closes_quietly || (change.stored_bytes <= 0 && change.open_runs <= 0 && (is_small || deletes)) {
         return None;
     }
+
     let creates = step
         .rows
         .iter()
@@ -76,7 +81,7 @@ fn work(input: &Input, step: &Step, change: Usage, bytes: usize) -> Option<Work>
     let is_from_workflow = input.internal_origin().is_some_and(|origin| origin.sender.is_some());
     let properties = Properties::of(input);
     match kind {
-        // Batch jobs are a way to delete.
+        // Operators use batch jobs to delete workflows, so these jobs must still run when space is short.
         Kind::Start(_) if is_batch_job(step) => Some(Work::BatchJob),
         Kind::HeartbeatActivity(_) | Kind::CompleteActivity(_) | Kind::CompleteWorkflowTask(_)
             if bytes <= JOB_STEP_BYTES_MAX && is_batch_job(step) =>
@@ -86,18 +91,20 @@ fn work(input: &Input, step: &Step, change: Usage, bytes: usize) -> Option<Work>
         Kind::Terminate(_) | Kind::TerminateStandalone(_) | Kind::TerminateNexus(_) => {
             (input.encoded_len() > SMALL_BYTES).then_some(Work::New)
         }
-        // These are retried. A wake can start runs for ever, by a retry policy or a cron schedule.
+        // These inputs are retried, so it is safe to delay them. Wakes must be limited too, because a retry policy or a
+        // cron schedule can start new runs forever.
         Kind::Wake(_) | Kind::NexusCallResult(_) | Kind::StartChild(_) => Some(Work::Running),
         _ if !properties.can_be_rejected() => is_from_workflow.then_some(Work::Running),
         _ if creates && properties.class == Class::StartsRun => Some(Work::New),
         Kind::Signal(_) | Kind::SignalWithStart(_) if !is_small && !is_from_workflow => Some(Work::New),
-        // Such as the update of a schedule, or a cancellation with a long reason.
+        // An operator's request with a large payload, such as the update of a schedule, or a cancellation with a long
+        // reason.
         _ if properties.writer == Writer::Operator && !is_from_workflow && adds_much(input, change) => Some(Work::New),
         _ => Some(Work::Running),
     }
 }
 
-/// Returns whether a step stores much, and its input is the cause.
+/// Returns whether a step stores more than `SMALL_BYTES` because its input is large.
 fn adds_much(input: &Input, change: Usage) -> bool {
     change.stored_bytes > SMALL_BYTES as i64 && input.encoded_len() > SMALL_BYTES
 }

@@ -1,4 +1,7 @@
 //! Isolates a step that panics, breaks an invariant or exceeds a storage limit, so that it affects only its entity.
+//!
+//! `step.rs` runs every step through these checks. A step that fails them is discarded. If the entity cannot make
+//! progress without the step, it is quarantined (`shard::quarantine`).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -24,7 +27,7 @@ const FAILURES_MAX: u32 = 2;
 const CHECK_ONE_IN: usize = 64;
 /// A large entity is checked less often, so that the average step checks at most this many rows.
 const CHECKED_ROWS_PER_STEP: usize = 2;
-/// In the quick build, every step of an entity with at most this many rows is checked.
+/// In a test build, every step of an entity with at most this many rows is checked.
 const ALWAYS_CHECKED_ROWS: usize = 256;
 
 impl Stepper<'_> {
@@ -34,22 +37,28 @@ impl Stepper<'_> {
     /// If the step panics or breaks an invariant, the call fails with `Busy` the first time. After that, the entity
     /// must be quarantined.
     pub(super) fn guarded_step(&mut self, context: &StepContext<'_>) -> Result<Step, Discarded> {
-        let (StepRequest { key, input, .. }, cached) = (self.request, &mut *self.cached);
+        let StepRequest { key, input, .. } = self.request;
+        let cached = &mut *self.cached;
+
         // An operator must be able to release or delete an entity whose invariants are broken.
         let is_exempt = Properties::of(input).class == Class::EndsQuarantine;
         let is_checked = !is_exempt && (cached.failures > 0 || is_sampled(&cached.entity, context.seed));
         let attempt = || {
             let step = machine::step(&cached.entity, input, context);
-            match step.next.as_ref().filter(|_| is_checked).map(machine::check) {
-                Some(Err(violation)) => Err(format!("a step broke an invariant: {}", violation.0)),
-                Some(Ok(())) | None => Ok(step),
+            if is_checked
+                && let Some(next) = &step.next
+                && let Err(violation) = machine::check(next)
+            {
+                return Err(format!("a step broke an invariant: {}", violation.0));
             }
+            Ok(step)
         };
         let reason = match catch_unwind(AssertUnwindSafe(attempt)) {
             Ok(Ok(step)) => return Ok(step),
             Ok(Err(violation)) => violation,
             Err(panic) => format!("a step panicked: {}", panic_message(&*panic)),
         };
+
         tracing::error!(
             namespace_id = key.namespace_id(),
             workflow = key.workflow_id(),
@@ -72,16 +81,14 @@ impl Stepper<'_> {
     /// - `StateTooLarge`: the step was dropped because of the memory budget.
     /// - `NoRoom`: the step was dropped because of a quota or a full disk.
     pub(super) fn append(&mut self, step: Step, removals: Vec<Removal>) -> Result<Appended, Discarded> {
-        let (
-            StepRequest {
-                key,
-                input,
-                namespace,
-                settings,
-                ..
-            },
-            cached,
-        ) = (self.request, &mut *self.cached);
+        let StepRequest {
+            key,
+            input,
+            namespace,
+            settings,
+            ..
+        } = self.request;
+        let cached = &mut *self.cached;
         let batch_bytes_before = self.pending.bytes();
         if step.rows.is_empty() {
             return Ok(Appended {
@@ -90,12 +97,14 @@ impl Stepper<'_> {
                 batch_bytes_before,
             });
         }
+
         let has_large_payloads = settings.core.extra_payload_bytes() > 0;
         let limits = self.proposer.limits().with_large_payloads(has_large_payloads);
         let quotas = settings.quotas;
         let batch = self.pending.rows();
         let savepoint = batch.savepoint();
         let start = batch.bytes_len();
+
         let error = match limits.append(key.slot(), &cached.entity, &step.rows, batch) {
             Ok(history) => {
                 // Drop the step only if its sender will retry, as clients and outboxes do. Inputs that the shard
@@ -108,6 +117,7 @@ impl Stepper<'_> {
                     metrics::counter!("shard_steps_over_limit").increment(1);
                     return Err(Discarded::Failed(error));
                 }
+
                 let change = growth::change(&step);
                 if let Some((work, needed)) = growth::demand(input, &step, change, batch.bytes_len() - start)
                     && let Err(error) = self.quotas.check(key.namespace_id(), quotas, work, needed)
@@ -119,6 +129,7 @@ impl Stepper<'_> {
                         .increment(1);
                     return Err(Discarded::Failed(CallError::NoRoom(error)));
                 }
+
                 if !change.is_zero() {
                     self.quotas.add(key.namespace_id(), quotas, change);
                 }
@@ -131,12 +142,14 @@ impl Stepper<'_> {
             }
             Err(error) => error,
         };
+
         metrics::counter!("shard_steps_over_limit").increment(1);
         if cached.entity.record.is_some() && !Properties::of(input).can_be_rejected() {
             return Err(Discarded::Quarantine(format!(
                 "a step exceeds a storage limit: {error}"
             )));
         }
+
         tracing::warn!(namespace_id = key.namespace_id(), %error, "input rejected: its step exceeds a storage limit");
         let rejection = reply::invalid_argument(match (&input.kind, &error) {
             (Some(Kind::Reset(reset)), Unwritable::TooLarge { .. }) if reset.staged.is_none() => {

@@ -1,4 +1,5 @@
-//! Gives steps what the entity's state lacks in a large run: its cold rows, and the newest events for its reset.
+//! Supplies data that a step on a large run needs, but that is not part of the cached state: *cold rows*, which record
+//! old signals and updates and are read on demand, and the newest events of a run that is being reset.
 
 use std::collections::BTreeSet;
 
@@ -24,19 +25,19 @@ impl Actor {
             return false;
         }
         self.entities.block(key);
-        self.cold_lookups.push(key.clone());
+        self.loading.cold_lookups.push(key.clone());
         true
     }
 
     /// Requests the cold rows for the messages that wait for each such entity. An entity with a change in the pending
-    /// batch waits for the next call, because the store may lack some of its rows.
+    /// batch waits for the next call, because the store may not yet have all of its rows.
     pub(in crate::shard::actor) fn request_cold_rows(&mut self) {
-        for key in std::mem::take(&mut self.cold_lookups) {
+        for key in std::mem::take(&mut self.loading.cold_lookups) {
             let Some((cached, waiting)) = self.entities.blocked(&key) else {
                 continue;
             };
             if cached.in_flight {
-                self.cold_lookups.push(key);
+                self.loading.cold_lookups.push(key);
                 continue;
             }
             cold::trim(&mut cached.entity);
@@ -48,7 +49,8 @@ impl Actor {
                     wanted.extend(cold::missing(&cached.entity, input));
                 }
             }
-            self.fetcher
+            self.loading
+                .fetcher
                 .request_cold_rows(key, cached.entity.id.clone(), wanted.into_iter().collect());
         }
     }

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::millis;
 use super::step::StepOutcome;
 use crate::shard::actor::Actor;
+use crate::shard::actor::barrier::Freshness;
 use crate::shard::mailbox::Responder;
 use crate::shard::pending::PostCommit;
 use crate::shard::queries::{self, WaitingQuery};
@@ -20,7 +21,13 @@ use crate::shard::{CallError, EntityKey};
 
 impl Actor {
     /// Rejects a query, offers it as a direct task, or buffers it for the next workflow task.
-    pub(super) fn route_query(&mut self, key: &EntityKey, entity: &EntityId, mut query: WaitingQuery) {
+    pub(super) fn route_query(
+        &mut self,
+        key: &EntityKey,
+        entity: &EntityId,
+        mut query: WaitingQuery,
+        freshness: Freshness,
+    ) {
         // Do not involve a worker if the caller has stopped waiting.
         if query.respond.is_closed() {
             return;
@@ -30,7 +37,7 @@ impl Actor {
             origin: None,
         };
         let left = millis(query.deadline.saturating_duration_since(Instant::now()));
-        let reply = match self.step(key, entity, &input, left) {
+        let reply = match self.step(key, entity, &input, left, freshness) {
             Ok((reply, _)) => reply,
             Err(error) => return drop(query.respond.send(Err(error))),
         };
@@ -39,7 +46,7 @@ impl Actor {
             route: Some(route),
         })) = reply.kind
         else {
-            return self.pending.reply(query.respond, reply);
+            return self.batch.pending.reply(query.respond, reply);
         };
         query.run_id = run_id;
         match route {
@@ -49,14 +56,14 @@ impl Actor {
                     ..Default::default()
                 };
                 let reply = queries::with_link(reply::of(ReplyKind::Query(response)), entity, &query.run_id);
-                self.pending.reply(query.respond, reply);
+                self.batch.pending.reply(query.respond, reply);
             }
             query_route::Route::Direct(route) => {
-                if self.queries.is_full() {
+                if self.waiting.queries.is_full() {
                     return drop(query.respond.send(Err(CallError::Busy)));
                 }
-                let id = self.queries.add(query, entity.clone(), route, Instant::now());
-                self.pending.defer(PostCommit::OfferQuery(id));
+                let id = self.waiting.queries.add(query, entity.clone(), route, Instant::now());
+                self.batch.pending.defer(PostCommit::OfferQuery(id));
             }
             query_route::Route::Buffered(_) | query_route::Route::NotReadyYet(_) => {
                 let limit = self.ctx.dynamic.global().core.buffered_queries_max;
@@ -70,7 +77,7 @@ impl Actor {
                         "consistent query buffer is full, this may be caused by too many queries and workflow not able \
                          to process query fast enough (setting: history.MaxBufferedQueryCount)",
                     ));
-                    return self.pending.reply(query.respond, reply);
+                    return self.batch.pending.reply(query.respond, reply);
                 }
                 // Pin the query to this run, even if the run closes and another one starts.
                 if let Some(execution) = &mut query.request.execution {
@@ -88,8 +95,8 @@ impl Actor {
             return Default::default();
         };
         cached.queries.retain(|query| !query.respond.is_closed());
-        // A start that is sent again lacks the events that were buffered since. A query that arrived after the start
-        // may have to see them, so it waits for the next task.
+        // A start that is sent again does not include the events that were buffered since. A query that arrived after
+        // the start may have to see them, so it waits for the next task.
         let is_outdated = cached
             .entity
             .runs
@@ -112,6 +119,7 @@ impl Actor {
         input: &mut Input,
         reply: &Reply,
         outcome: &StepOutcome,
+        freshness: Freshness,
     ) {
         let Some(cached) = self.entities.loaded(key) else {
             return;
@@ -139,7 +147,7 @@ impl Actor {
                     continue;
                 };
                 let reply = queries::with_link(answer_of(result, &settings.core), entity, &query.run_id);
-                self.pending.reply(query.respond, reply);
+                self.batch.pending.reply(query.respond, reply);
             }
         }
         if !outcome.task_closed {
@@ -153,7 +161,7 @@ impl Actor {
                 with_task: false,
                 ..query
             };
-            self.route_query(key, entity, query);
+            self.route_query(key, entity, query, freshness);
         }
     }
 
@@ -161,14 +169,14 @@ impl Actor {
     pub(super) fn answer_query(&mut self, id: u64, answer: RespondQueryTaskCompletedRequest, respond: Responder) {
         let result = answer.completed_type();
         let answer = queries::answer(result, answer.query_result, &answer.error_message, answer.failure);
-        let reply = match self.queries.finish(id, answer) {
+        let reply = match self.waiting.queries.finish(id, answer) {
             Some((caller, answer)) => {
-                self.pending.reply(caller, answer);
+                self.batch.pending.reply(caller, answer);
                 reply::done()
             }
             None => reply::rejected(reply::not_found("query task not found, or already expired")),
         };
-        self.pending.reply(respond, reply);
+        self.batch.pending.reply(respond, reply);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Answers, parks and wakes the callers that ask where a run's history ends.
+//! Serves the callers that ask where a run's history ends. A long poll waits here until the history grows.
 //!
 //! # Contract
 //! A long poll is decided again in the batch that makes its history grow, unless that batch is full. Its reply waits
@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::shard::EntityKey;
 use crate::shard::actor::Actor;
+use crate::shard::actor::barrier::Freshness;
 use crate::shard::mailbox::{Body, ShardMessage};
 use crate::shard::queries::HistoryWaiter;
 
@@ -23,17 +24,23 @@ const LAST_BATCH_BYTES_MAX: usize = 4 << 10;
 
 impl Actor {
     /// Replies with the end of a run's history, or parks the long poll until there are more events.
-    pub(super) fn read_history_end(&mut self, key: &EntityKey, entity: &EntityId, waiter: HistoryWaiter) {
+    pub(super) fn read_history_end(
+        &mut self,
+        key: &EntityKey,
+        entity: &EntityId,
+        waiter: HistoryWaiter,
+        freshness: Freshness,
+    ) {
         let input = Input {
             kind: waiter.head.head.clone().map(input::Kind::HistoryHead),
             origin: None,
         };
-        let mut reply = match self.step(key, entity, &input, 0) {
+        let mut reply = match self.step(key, entity, &input, 0, freshness) {
             Ok((reply, _)) => reply,
             Err(error) => return drop(waiter.respond.send(Err(error))),
         };
         let (Some(ReplyKind::HistoryEnd(end)), Some(cached)) = (&mut reply.kind, self.entities.loaded(key)) else {
-            return self.pending.reply(waiter.respond, reply);
+            return self.batch.pending.reply(waiter.respond, reply);
         };
         if end.running && end.next_event_id <= waiter.head.wait_after_event_id && waiter.deadline > Instant::now() {
             // Remove cancelled readers, because nothing else removes them from an idle run. Do this only each time the
@@ -56,7 +63,7 @@ impl Actor {
                 return drop(waiter.respond.send(Ok(reply)));
             }
         }
-        self.pending.reply(waiter.respond, reply);
+        self.batch.pending.reply(waiter.respond, reply);
     }
 
     /// Makes the long polls of an entity ready, after a step that they may be waiting for.

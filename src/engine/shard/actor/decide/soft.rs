@@ -1,19 +1,24 @@
-//! Delivers a soft-started workflow task at once, without a read barrier, even while a batch is in flight.
+//! Starts and delivers a workflow task immediately, without a read barrier, even while a batch is in flight.
+//!
+//! The actor tries this first for each *claim*, which is a broker's request to start a task for a poll. The result is a
+//! *soft start*: it is recorded only in the leader's memory and in the task token, so it needs no Raft entry.
 //!
 //! # Contract
 //! This is the only exception to the rule that a reply waits for a batch or a barrier. It applies to a claim if:
 //! - every change of the entity is applied, so the worker sees no event that can be lost except its own soft start;
 //! - the step writes nothing, so there is nothing to acknowledge and the batch in flight is unaffected;
 //! - the task carries no query and no update, whose callers need the latest state;
-//! - the leader has a lease (`Proposer::has_lease`) and is not stopping or splitting.
+//! - the leader has a *lease*, meaning that it committed very recently (`Proposer::has_lease`), and is not stopping or
+//!   splitting.
 //!
 //! Any other claim is decided in a batch.
 //!
 //! # Why this is safe
 //! Safety does not depend on the lease, or on any clock. A deposed leader knows only states that were once committed,
-//! so its task looks like one that it started while it led and that was slow to reach the worker. The next leader
-//! accepts the completion only if the run has had no transition since, which the token proves. Otherwise the worker's
-//! effort is wasted, as it can be after any failover. The lease only limits for how long that can happen.
+//! so a task that it starts is indistinguishable from a task that it started while still the leader and that reached
+//! the worker late. The next leader accepts the completion only if the run has had no transition since, which the token
+//! proves. Otherwise the worker's effort is wasted, as it can be after any failover. The lease only limits for how long
+//! that can happen.
 
 use bristlecone_machine::{Run, Step};
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
@@ -23,6 +28,7 @@ use bristlecone_runtime::planted;
 
 use super::step::StepMode;
 use crate::shard::EntityKey;
+use crate::shard::actor::barrier::Freshness;
 use crate::shard::actor::{Actor, SHORT_TASK_ENTITY_BYTES};
 use crate::shard::cache::CachedEntity;
 use crate::shard::delivery::{Delivery, finish_claim};
@@ -31,7 +37,7 @@ use crate::shard::mailbox::{Body, Claim, ReplyTo, ShardMessage};
 impl Actor {
     /// Starts and delivers a workflow task if the message claims one that needs no batch. Otherwise changes nothing and
     /// returns the message.
-    pub(in crate::shard::actor) fn start_at_once(&mut self, message: ShardMessage) -> Option<ShardMessage> {
+    pub(in crate::shard::actor) fn start_immediately(&mut self, message: ShardMessage) -> Option<ShardMessage> {
         let ShardMessage { entity, body, deadline } = message;
         let Body::Input {
             input,
@@ -47,19 +53,20 @@ impl Actor {
             };
             return Some(ShardMessage { entity, body, deadline });
         };
+
         self.meters.tasks_without_barrier.increment(1);
-        // The broker of a sticky queue must know at once whether the worker still has a poll.
         let group_id = self.proposer.group().id();
+        // The broker of a sticky queue must learn immediately whether the worker still has a poll.
         let can_wait = !claim.task.sticky;
         let report = finish_claim(
             &self.ctx,
-            &self.mailbox,
+            &self.channels.mailbox,
             group_id,
             *claim,
             Outcome::Started,
             Some(delivery),
         );
-        if let Some(delayed) = self.delayed_outcomes.as_mut().filter(|_| can_wait) {
+        if can_wait && let Some(delayed) = &mut self.batch.delayed_outcomes {
             delayed.push(report);
         }
         None
@@ -68,27 +75,33 @@ impl Actor {
     fn try_soft_start(&mut self, entity: &EntityId, claim: &Claim, input: &Input) -> Option<Delivery> {
         let is_workflow_task =
             claim.task.query_id == 0 && matches!(input.kind, Some(input::Kind::StartWorkflowTask(_)));
-        let is_held = self.is_held || self.is_namespace_held(entity);
-        if !is_workflow_task || is_held || self.is_splitting || *self.stop.borrow() || !self.proposer.has_lease() {
+        if !is_workflow_task
+            || !self.may_dispatch_early()
+            || self.is_namespace_held(entity)
+            || !self.proposer.has_lease()
+        {
             return None;
         }
+
         let key = EntityKey::of(entity);
-        self.entities
-            .unblocked(&key)
-            .filter(|cached| is_settled(cached) && cached.weight.bytes() <= SHORT_TASK_ENTITY_BYTES)?;
+        let cached = self.entities.unblocked(&key)?;
+        if !is_settled(cached) || cached.weight.bytes() > SHORT_TASK_ENTITY_BYTES {
+            return None;
+        }
         if self.is_from_failed_batch(&key, claim) {
             return None;
         }
+
         let trace = claim.trace.as_ref().inspect(|trace| trace.begin_step());
-        self.passed_barrier = false;
-        let stepped = self.step_in(StepMode::SoftStartOnly, &key, entity, input, 0);
+        let stepped = self.step_in(StepMode::SoftStartOnly, &key, entity, input, 0, Freshness::MayBeStale);
         if let Some(trace) = trace {
             trace.end_step();
         }
         let Some(ReplyKind::WorkflowTaskStarted(started)) = stepped.ok()?.0.kind else {
             return None;
         };
-        self.backlog.on_poll(&claim.queue);
+
+        self.mirrors.backlog.on_poll(&claim.queue);
         let delivery = self.take_workflow_task(&key, entity, claim, started);
         Some(delivery.with_cached_events(&mut self.entities, &key))
     }

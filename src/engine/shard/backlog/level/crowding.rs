@@ -1,7 +1,8 @@
-//! Keeps a fairness key that is at its rate limit from blocking the overflow flow.
+//! Keeps a fairness key that is at its rate limit from blocking the *overflow flow*, which is the list of tasks shared
+//! by all keys that have no list (*flow*) of their own.
 //!
-//! The overflow flow offers its oldest tasks regardless of their keys. Tasks that cannot start would fill that window
-//! for as long as their key has a backlog, so a key that crowds it is moved to a flow of its own.
+//! The overflow flow offers its oldest tasks regardless of their keys. Tasks that cannot start would use up the flow's
+//! offers for as long as their key has a backlog, so a key that crowds it is moved to a flow of its own.
 
 use std::collections::BTreeMap;
 

@@ -1,15 +1,17 @@
-//! Takes the flows of fairness keys that are at their concurrency limit out of a level's windows.
+//! Drops the waiting tasks of a fairness key from memory while the key is at its concurrency limit. `backlog/level.rs`
+//! defines the terms level, flow, window and frontier.
 //!
 //! # Contract
 //! Such tasks cannot start, and would otherwise fill the windows. Only the broker knows which keys are at their limit,
-//! so it asks for a flow to be *spilled*, and later *recalled* (`matching/spilled.rs`).
+//! so it asks for a flow to be *spilled* (dropped from memory), and later *recalled* (read back)
+//! (`matching/spilled.rs`).
 //!
 //! A spilled flow holds no task. It remembers where its oldest rows are, and a frontier for the others, so a recall
 //! costs a few seeks however many tasks wait. Every row of its key that is written or read meanwhile is added to it.
 //!
-//! A recalled flow is read at once, unless the level has too many flows in memory. Then it is *due*, and the due flow
-//! with the oldest task is read when there is room. The recall is confirmed in both cases, so the broker never waits
-//! for a flow that waits for a worker.
+//! A recalled flow is read immediately, unless the level has too many flows in memory. Then it is *due*, and the due
+//! flow with the oldest task is read when there is room. The recall is confirmed in both cases, so the broker never
+//! waits for a flow that waits for a worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -112,11 +114,14 @@ impl Level {
     /// Spills the requested flows, except those that keep no other key out of the windows.
     pub fn spill_requested(&mut self) {
         // A read in flight has already assigned its rows to flows.
-        let is_reading = self.is_reading();
+        if self.is_reading() {
+            return;
+        }
         let has_many_flows = self.has_many_flows();
-        let Some(spill) = self.spill.as_mut().filter(|it| !is_reading && !it.to_spill.is_empty()) else {
+        let Some(spill) = self.spill.as_mut().filter(|spill| !spill.to_spill.is_empty()) else {
             return;
         };
+
         let mut in_overflow: BTreeMap<FlowId, Vec<TaskPosition>> = BTreeMap::new();
         for (position, held) in self.held.iter().filter(|(_, held)| held.flow.key.is_none()) {
             let id = FlowId {
@@ -141,8 +146,10 @@ impl Level {
     /// Returns the flows whose state has changed, each with its approximate number of tasks if it waits for a recall.
     /// Call this after [`Level::offer`], so that the broker has a flow's oldest task when its recall is confirmed.
     pub fn take_spill_changes(&mut self) -> Vec<(FlowId, Option<u32>)> {
-        let is_reading = self.is_reading();
-        let Some(spill) = self.spill.as_mut().filter(|_| !is_reading) else {
+        if self.is_reading() {
+            return Vec::new();
+        }
+        let Some(spill) = &mut self.spill else {
             return Vec::new();
         };
         let changes = std::mem::take(&mut spill.changed).into_iter().map(|id| {

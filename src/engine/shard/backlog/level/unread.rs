@@ -1,4 +1,5 @@
-//! Counts the rows of a level that are not held in memory, so that they can be divided by any ramp without a read.
+//! Counts the task rows of a backlog level that are not in memory. The counts are kept per ramp percentage, so the
+//! backlog of each deployment version can be reported without reading the rows, even after the ramp changes.
 
 use crate::metadata::deployments::ramp_threshold;
 

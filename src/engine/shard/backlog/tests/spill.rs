@@ -105,10 +105,11 @@ impl Limited {
     /// Steps until the shard is idle, and returns the numbers of the tasks on offer whose keys have room.
     fn settle(&mut self, is_at_limit: impl Fn(&str) -> bool) -> Vec<i64> {
         self.step(&is_at_limit, true);
-        assert!(
-            (0..10_000).any(|_| !self.step(&is_at_limit, false)),
-            "the shard never becomes idle"
-        );
+        let mut busy_steps = 0;
+        while self.step(&is_at_limit, false) {
+            busy_steps += 1;
+            assert!(busy_steps < 10_000, "the shard never becomes idle");
+        }
         self.offered
             .iter()
             .filter(|(_, task)| !is_at_limit(&task.fairness_key))

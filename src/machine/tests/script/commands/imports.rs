@@ -98,11 +98,13 @@ impl Commands {
         let source = self.imports.other.as_ref().expect("another cluster");
         let mut run = source.export(&entity_of(line), run_id, line.number("from").unwrap_or(1));
         let until = line.number("until");
-        run.state.take_if(|_| until.is_some());
+        if until.is_some() {
+            run.state = None;
+        }
         for batch in &mut run.batches {
-            batch
-                .events
-                .retain(|it| it.event_id < until.unwrap_or(i64::MAX) && Some(it.event_id) != line.number("without"));
+            batch.events.retain(|event| {
+                event.event_id < until.unwrap_or(i64::MAX) && Some(event.event_id) != line.number("without")
+            });
             for event in batch
                 .events
                 .iter_mut()

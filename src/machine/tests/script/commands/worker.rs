@@ -322,7 +322,7 @@ impl Commands {
             activity_id: token.activity_id,
             attempt: token.attempt,
             by_id: false,
-            started_time: token.started_time.filter(|_| !line.has("unsigned")),
+            started_time: if line.has("unsigned") { None } else { token.started_time },
             is_imported: line.has("unsigned"),
         })
     }

@@ -1,4 +1,5 @@
-//! Decides which IP addresses a request may connect to.
+//! Decides which IP addresses an outbound HTTP request may connect to, so that a URL from a user cannot reach a denied
+//! network or the cluster's own ports. The transport checks each address after it has resolved the host name.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 

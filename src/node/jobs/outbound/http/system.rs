@@ -3,7 +3,8 @@
 //! # Contract
 //! Each combination of origin, policy and CA file has its own client, whose resolver applies the policy. A pooled
 //! connection is therefore reused only under the policy that allowed it. The number of clients, and so of idle
-//! connections, is limited. A name has one lookup at a time, so a DNS server that hangs holds few threads.
+//! connections, is limited. Each client runs one DNS lookup at a time, so a DNS server that hangs blocks only a few
+//! threads.
 
 use std::collections::VecDeque;
 use std::error::Error;

@@ -1,6 +1,6 @@
 //! Tests of the address checks, and of the real transport against a server on loopback.
 
-use bristlecone_base::config::{OutboundSettings, Settings};
+use bristlecone_config::{OutboundSettings, Settings};
 use bristlecone_machine::context::CallbackAddress;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;

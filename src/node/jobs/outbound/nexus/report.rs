@@ -1,4 +1,5 @@
-//! Classifies the result of an attempt of a Nexus call.
+//! Classifies the result of one attempt of a Nexus call: whether it is retried, and whether it counts towards opening
+//! the circuit breaker. The header of `nexus.rs` has the table.
 
 use bristlecone_engine::nexus::{CallError, HandlerError, Reply, link};
 use bristlecone_machine::Limits;
