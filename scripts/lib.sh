@@ -19,22 +19,12 @@ cluster_dir=${BRISTLECONE_CLUSTER_DIR:-$root/.cluster}
 certs_dir=$cluster_dir/certs
 first_port=${BRISTLECONE_FIRST_PORT:-7233}
 
-# Trades memory for the CPU time of Go's compiler, and of the Go programs that tests run, such as Temporal. Benchmarks
-# keep Go's default.
-use_fast_go_gc() { export GOGC=${GOGC:-400}; }
-
 say() { printf '%s\n' "$*" >&2; }
 die() {
   say "$(basename "$0"): $*"
   exit 1
 }
 has() { command -v "$1" >/dev/null 2>&1; }
-
-# measured NAME COMMAND…: runs the command in a subshell, and appends its cost to $BRISTLECONE_COSTS.
-measured() (
-  TIMEFORMAT=$'%U\t%S\t%R\t'$1
-  { time "${@:2}" 2>&3 3>&-; } 3>&2 2>>"$BRISTLECONE_COSTS"
-)
 
 # ---------------------------------------------------------------- installing
 
@@ -86,7 +76,8 @@ need_libclang() {
   if [ ! -d "$wheel/clang/native" ]; then
     say "libclang is missing: installing it into $wheel"
     if has python3 && python3 -m pip --version >/dev/null 2>&1; then
-      python3 -m pip install --quiet --disable-pip-version-check --target "$wheel" libclang
+      python3 -m pip install --quiet --disable-pip-version-check --target "$wheel" libclang ||
+        die "libclang is missing, and pip could not install it"
     else
       install_packages libclang-dev || die "libclang is missing: install it, or python3 with pip"
       return 0
@@ -106,10 +97,7 @@ need_component() {
 }
 
 # Prints the source directory of a cargo dependency.
-source_of() {
-  (cd "$root" && cargo metadata --quiet --format-version 1 --filter-platform "$(rustc -vV | sed -n 's/^host: //p')") |
-    grep -oE "\"manifest_path\":\"[^\"]*/$1-[0-9][^\"/]*/Cargo.toml\"" | cut -d '"' -f 4 | sed -n 1p | xargs -r dirname
-}
+source_of() { (cd "$root" && cargo xtask source-of "$1"); }
 
 # The flags that the build script of librocksdb-sys uses on Linux.
 rocksdb_flags=(-std=c++20 -O2 -fPIC -ffunction-sections -fdata-sections -w -include cstdint -DLZ4 -DZSTD -DNDEBUG
@@ -316,17 +304,23 @@ node_pid() { cat "$(node_dir "$1")/pid" 2>/dev/null || echo 0; }
 # ports and locks.
 has_live_thread() { grep -qs $'^State:\t[^Z]' "/proc/$1"/task/*/status; }
 
-is_running() {
-  local pid
-  pid=$(node_pid "$1")
+# Prints when process PID started, and fails if it has exited. Process ids are reused, but not with the same start.
+start_of_process() {
+  local stat fields
   # Minimal Linux systems have no ps.
   if [ -d /proc/self ]; then
-    # The id may have been reused. A server with another file name is recognized by its log.
-    { grep -qs bristlecone "/proc/$pid/comm" || [ "/proc/$pid/fd/1" -ef "$(node_dir "$1")/log" ]; } &&
-      has_live_thread "$pid"
+    has_live_thread "$1" && stat=$(cat "/proc/$1/stat" 2>/dev/null) || return 1
+    # The program's name may contain spaces. The twentieth field after it counts the clock ticks since the boot.
+    read -ra fields <<<"${stat##*) }"
+    echo "$(</proc/sys/kernel/random/boot_id) ${fields[19]}"
   else
-    [ "$pid" != 0 ] && ps -o stat=,comm= -p "$pid" | grep -q '^[^Z].*bristlecone'
+    ps -o stat= -p "$1" | grep -q '^[^Z]' && LC_ALL=C TZ=UTC ps -o lstart= -p "$1"
   fi
+}
+
+is_running() {
+  local start
+  start=$(start_of_process "$(node_pid "$1")") && [ "$start" = "$(cat "$(node_dir "$1")/started" 2>/dev/null)" ]
 }
 
 require_node() {
@@ -364,11 +358,8 @@ start_node() {
     --bootstrap-expect 3 --join "$seeds" ${secure[@]+"${secure[@]}"} >>"$dir/log" 2>&1 </dev/null &
   echo $! >"$dir/pid"
   set +m
-  # Until the child has executed the server, it has another name, and `is_running` would report that it has exited.
-  for _ in {1..600}; do
-    if is_running "$n" || ! kill -0 $! 2>/dev/null; then return 0; fi
-    sleep 0.05
-  done
+  # This fails if the node has already exited, which the caller notices when it waits for the node.
+  start_of_process $! >"$dir/started" || true
 }
 
 # Sends SIGKILL to node N and waits for it to exit.
@@ -393,7 +384,7 @@ stop_nodes() {
       fi
       sleep 0.1
     done
-    rm -f "$(node_dir "$n")/pid"
+    rm -f "$(node_dir "$n")"/{pid,started}
   done
 }
 

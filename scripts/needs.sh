@@ -9,6 +9,12 @@ temporal_server=v1.32.1
 # The oldest and the newest of the older releases from which a namespace can move.
 older_temporal_servers=(v1.22.7 v1.30.4)
 
+# measured NAME COMMAND…: runs the command, and appends its cost to $BRISTLECONE_COSTS for the summary of a test run.
+measured() {
+  local TIMEFORMAT=$'%U\t%S\t%R\t'$1
+  { time "${@:2}" 2>&3 3>&-; } 3>&2 2>>"${BRISTLECONE_COSTS:-/dev/null}"
+}
+
 # need_program PROGRAM [PACKAGE…]: installs the Debian packages, by default that of the same name, if it is missing.
 need_program() {
   local program=$1
@@ -31,11 +37,11 @@ need_npm_project() {
 
 # ---------------------------------------------------------------- the kernel and permissions
 
-has_network_namespaces() { has unshare && has ip && unshare --net --mount true 2>/dev/null; }
+need_network_namespaces() { has unshare && need_program ip iproute2 && unshare --net --mount true 2>/dev/null; }
 
 need_root() {
-  [ "$(id -u)" = 0 ] && need_program ip iproute2 && need_program mkfs.ext4 e2fsprogs && has nsenter &&
-    has fsfreeze && has_network_namespaces && losetup --find >/dev/null
+  [ "$(id -u)" = 0 ] && need_program mkfs.ext4 e2fsprogs && has nsenter &&
+    has fsfreeze && need_network_namespaces && losetup --find >/dev/null
 }
 
 need_cgroups() {
@@ -56,6 +62,12 @@ need_tc() { need_root && unshare --net tc qdisc add dev lo root tbf rate 1mbit b
 need_tun() { need_root && unshare --net ip tuntap add dev probe mode tun; }
 
 # ---------------------------------------------------------------- programs
+
+need_nextest() {
+  export PATH=$PATH:$tools/nextest/bin
+  need_conda_program cargo-nextest cargo-nextest=0.9 ||
+    cargo install --locked --debug --root "$tools/nextest" cargo-nextest
+}
 
 need_haproxy() { need_program haproxy; }
 need_nginx() { need_program nginx nginx-light; }

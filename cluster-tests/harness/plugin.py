@@ -5,7 +5,7 @@ A test's tier is `quick` or `long` if it has that marker, and otherwise `ci`. En
 - BRISTLECONE_TIERS: the tiers to run, separated by commas. The default is all.
 - BRISTLECONE_SHARE=K/N: also run the Kth of N shares of the `long` tests, except those with `rotates=False`.
 - BRISTLECONE_TEST_RECORDS: a file to which a line is appended for each test. Its fields, separated by tabs, are the
-  outcome (passed, failed or skipped), the seconds including fixtures, the node id, and a reason.
+  outcome (passed, failed or skipped), the part in BRISTLECONE_TEST_PART, the node id, and a reason.
 """
 
 import os
@@ -102,10 +102,11 @@ def _record_reports(reports):
         # An expected failure is reported as skipped too, but has a traceback instead of a tuple.
         text = skipped.longrepr[2] if isinstance(skipped.longrepr, tuple) else "expected to fail"
         outcome, reason = "skipped", text.removeprefix("Skipped: ")
-    _record(outcome, sum(getattr(report, "duration", 0) for report in reports), reports[0].nodeid, reason)
+    _record(outcome, reports[0].nodeid, reason)
 
 
-def _record(outcome, seconds, nodeid, reason):
+def _record(outcome, nodeid, reason):
     if path := os.environ.get("BRISTLECONE_TEST_RECORDS"):
+        part = os.environ["BRISTLECONE_TEST_PART"]
         with open(path, "a") as file:
-            file.write(f"{outcome}\t{seconds:.1f}\t{nodeid}\t{' '.join(reason.split())[:200]}\n")
+            file.write(f"{outcome}\t{part}\t{nodeid}\t{' '.join(reason.split())[:200]}\n")

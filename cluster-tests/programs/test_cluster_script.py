@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import signal
 import ssl
 import sys
@@ -126,6 +127,17 @@ def test_a_binary_with_another_name_is_started_and_stopped(cluster, tmp_path):
     assert "not running" not in cluster("up", "--detach")
     cluster("down")
     eventually(lambda: cluster.listening() == [], "the end of the nodes")
+
+
+def test_a_process_that_has_reused_the_id_of_a_node_is_left_alone(cluster, tmp_path):
+    program = tmp_path / "bristlecone"
+    program.symlink_to(shutil.which("sleep"))
+    with Process([program, "600"], tmp_path / "stranger.log") as stranger:
+        (cluster.directory / "n1").mkdir(parents=True)
+        (cluster.directory / "n1" / "pid").write_text(str(stranger.pid))
+        (cluster.directory / "n1" / "started").write_text("before the last boot")
+        cluster("down")
+        assert stranger.poll() is None
 
 
 def test_a_secured_cluster_tells_clients_how_to_connect(cluster):

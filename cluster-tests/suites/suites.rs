@@ -1,140 +1,129 @@
 //! Each test here runs a Python suite or a static check, so that they share one queue with the Rust tests.
 //!
-//! A module is a part of `scripts/test`, whose help shows the last line of its comment. Python tests declare their tier
-//! with markers (`cluster-tests/pytest.ini`), and a suite has a test here for each tier.
+//! A module is a part of `scripts/test`, and is described in `cluster-tests/xtask/src/parts.rs`. Python tests declare
+//! their tier with markers (`cluster-tests/pytest.ini`), and a suite has a test here for each tier.
 
 use std::env;
 use std::process::Command;
 
 use bristlecone_tier::tier;
 
-/// workers of the Python SDK on three nodes
 mod python {
     use super::*;
 
     #[tier(ci, in_memory, slow, needs(python_packages, temporal_cli))]
     fn ci() {
-        run(&mut pytest("python", "sdk/python", "ci"));
+        run(&mut pytest("sdk/python", "ci"));
     }
 
     #[tier(long, in_memory, slow, no_rotation, needs(python_packages, temporal_cli))]
     fn long() {
-        run(&mut pytest("python", "sdk/python", "long"));
+        run(&mut pytest("sdk/python", "long"));
     }
 }
 
-/// workers of the Go SDK, and the SDK benchmark
 mod go {
     use super::*;
 
     #[tier(ci, in_memory, needs(go_sdk, python_sdk))]
     fn ci() {
-        run(&mut pytest("go", "programs/test_go.py", "ci"));
+        run(&mut pytest("programs/test_go.py", "ci"));
     }
 }
 
-/// the TypeScript example
 mod typescript {
     use super::*;
 
     #[tier(ci, in_memory, needs(python_sdk, typescript_sdk))]
     fn ci() {
-        run(&mut pytest("typescript", "programs/test_typescript.py", "ci"));
+        run(&mut pytest("programs/test_typescript.py", "ci"));
     }
 
     #[tier(long, in_memory, no_rotation, needs(python_sdk, typescript_sdk))]
     fn long() {
-        run(&mut pytest("typescript", "programs/test_typescript.py", "long"));
+        run(&mut pytest("programs/test_typescript.py", "long"));
     }
 }
 
-/// the Java example
 mod java {
     use super::*;
 
     #[tier(ci, in_memory, needs(java_sdk, python_sdk))]
     fn ci() {
-        run(&mut pytest("java", "programs/test_java.py", "ci"));
+        run(&mut pytest("programs/test_java.py", "ci"));
     }
 
     #[tier(long, in_memory, no_rotation, needs(java_sdk, python_sdk))]
     fn long() {
-        run(&mut pytest("java", "programs/test_java.py", "long"));
+        run(&mut pytest("programs/test_java.py", "long"));
     }
 }
 
-/// workers of the Rust SDK
 mod rust {
     use super::*;
 
     #[tier(long, in_memory, no_rotation, needs(python_sdk, rust_sdk))]
     fn long() {
-        run(&mut pytest("rust", "programs/test_rust.py", "long"));
+        run(&mut pytest("programs/test_rust.py", "long"));
     }
 }
 
-/// SDKs and the temporal CLI over TLS, with an API key, a client certificate and a JWT
 mod security {
     use super::*;
 
     #[tier(ci, in_memory, needs(go_sdk, oidc_provider, python_sdk, temporal_cli))]
     fn ci() {
-        run(&mut pytest("security", "programs/test_security.py", "ci"));
+        run(&mut pytest("programs/test_security.py", "ci"));
     }
 }
 
-/// grace periods and confirmations: shortened retentions, resumes, restores and changes to backups
 mod safeguards {
     use super::*;
 
     #[tier(ci, in_memory, needs(python_sdk))]
     fn ci() {
-        run(&mut pytest("safeguards", "programs/test_safeguards.py", "ci"));
+        run(&mut pytest("programs/test_safeguards.py", "ci"));
     }
 }
 
-/// a secured standby: bad backups, outages, lost nodes and operators' mistakes
 mod standby {
     use super::*;
 
     #[tier(ci, in_memory, needs(python_sdk))]
     fn ci() {
-        run(&mut pytest("standby", "programs/test_standby.py", "ci"));
+        run(&mut pytest("programs/test_standby.py", "ci"));
     }
 }
 
-/// the commands of scripts/cluster, and the README's failover demo
 mod readme {
     use super::*;
 
     #[tier(ci, in_memory, slow, needs(python_sdk))]
     fn ci() {
-        run(&mut pytest("readme", "programs/test_cluster_script.py", "ci"));
+        run(&mut pytest("programs/test_cluster_script.py", "ci"));
     }
 }
 
-/// stores with a month of runs, and the benchmark of scripts/aged-store
 mod aged {
     use super::*;
 
     #[tier(ci, in_memory, slow, needs(python_sdk))]
     fn ci() {
-        run(&mut pytest("aged", "aged", "ci"));
+        run(&mut pytest("aged", "ci"));
     }
 
     #[tier(long, in_memory, slow, no_rotation, needs(python_sdk))]
     fn long() {
-        run(&mut pytest("aged", "aged", "long"));
+        run(&mut pytest("aged", "long"));
     }
 }
 
-/// the same calls to Bristlecone and to Temporal
 mod differential {
     use super::*;
 
     #[tier(ci, in_memory, slow, needs(python_packages, temporal_cli))]
     fn ci() {
-        run(&mut pytest("differential", "differential", "ci"));
+        run(&mut pytest("differential", "ci"));
     }
 
     #[tier(
@@ -145,27 +134,22 @@ mod differential {
         needs(newer_temporal, python_packages, temporal_cli)
     )]
     fn newer_temporal() {
-        run(with_newer_temporal(&mut pytest(
-            "differential",
-            "differential",
-            "ci,long",
-        )));
+        run(with_newer_temporal(&mut pytest("differential", "ci,long")));
     }
 }
 
-/// moves namespaces from a real Temporal and back, also under Go and Python applications
 mod migration {
     use super::*;
 
     #[tier(ci, in_memory, slow, needs(chromium, go_sdk, nginx, python_packages, temporal_cli))]
     fn ci() {
-        run(pytest("migration", "migration", "ci").arg("--ignore=cluster-tests/migration/test_drill.py"));
+        run(pytest("migration", "ci").arg("--ignore=cluster-tests/migration/test_drill.py"));
     }
 
     /// Beside other suites, Temporal imports so slowly that an export's pause outlasts the SDKs' deadline of 10 s.
     #[tier(ci, alone, in_memory, slow, needs(go_sdk, python_packages, temporal_cli))]
     fn drill() {
-        run(&mut pytest("migration", "migration/test_drill.py", "ci"));
+        run(&mut pytest("migration/test_drill.py", "ci"));
     }
 
     #[tier(
@@ -176,7 +160,7 @@ mod migration {
         needs(chromium, go_sdk, nginx, python_packages, temporal_cli)
     )]
     fn long() {
-        run(pytest("migration", "migration", "long").args(["-m", "not older"]));
+        run(pytest("migration", "long").args(["-m", "not older"]));
     }
 
     #[tier(
@@ -188,7 +172,7 @@ mod migration {
     )]
     fn newer_temporal() {
         run(with_newer_temporal(
-            pytest("migration", "migration", "ci,long").args(["-m", "not older"]),
+            pytest("migration", "ci,long").args(["-m", "not older"]),
         ));
     }
 
@@ -200,32 +184,30 @@ mod migration {
         needs(go_sdk, older_temporal, python_packages, temporal_cli)
     )]
     fn older_temporal() {
-        run(pytest("migration", "migration", "long").args(["-m", "older"]));
+        run(pytest("migration", "long").args(["-m", "older"]));
     }
 }
 
-/// crosses every way to change a run with every rule, and every state of a namespace
 mod rules {
     use super::*;
 
     #[tier(ci, in_memory, slow, needs(python_packages, temporal_cli))]
     fn ci() {
-        run(&mut pytest("rules", "rules", "ci"));
+        run(&mut pytest("rules", "ci"));
     }
 
     #[tier(long, in_memory, slow, no_rotation, needs(python_packages, temporal_cli))]
     fn long() {
-        run(&mut pytest("rules", "rules", "long"));
+        run(&mut pytest("rules", "long"));
     }
 }
 
-/// the web console and Temporal's Web UI in headless Chromium
 mod console {
     use super::*;
 
     #[tier(ci, in_memory, slow, needs(chromium, oidc_provider, python_packages))]
     fn ci() {
-        run(&mut pytest("console", "console", "ci"));
+        run(&mut pytest("console", "ci"));
     }
 
     #[tier(
@@ -236,32 +218,30 @@ mod console {
         needs(chromium, oidc_provider, python_packages, web_ui)
     )]
     fn long() {
-        run(&mut pytest("console", "console", "long"));
+        run(&mut pytest("console", "long"));
     }
 }
 
-/// metrics, the dashboard and the alerts in a real Prometheus; traces in a real OTLP receiver
 mod monitoring {
     use super::*;
 
     #[tier(ci, in_memory, slow, needs(prometheus, python_packages))]
     fn ci() {
-        run(&mut pytest("monitoring", "monitoring", "ci"));
+        run(&mut pytest("monitoring", "ci"));
     }
 
     #[tier(long, in_memory, slow, no_rotation, needs(prometheus, python_packages))]
     fn long() {
-        run(&mut pytest("monitoring", "monitoring", "long"));
+        run(&mut pytest("monitoring", "long"));
     }
 }
 
-/// the Helm chart, also on real kubelets; the packages, image, compose file and systemd unit
 mod deploy {
     use super::*;
 
     #[tier(ci, in_memory, needs(helm, openssl, python_packages, temporal_cli))]
     fn ci() {
-        run(&mut pytest("deploy", "deploy", "ci"));
+        run(&mut pytest("deploy", "ci"));
     }
 
     #[tier(
@@ -283,7 +263,7 @@ mod deploy {
     )]
     fn long() {
         // In a process namespace, so that nothing outlives pytest.
-        let pytest = pytest("deploy", "deploy", "long");
+        let pytest = pytest("deploy", "long");
         let mut command = in_repository("unshare");
         command
             .args(["--pid", "--kill-child", "--mount-proc"])
@@ -294,7 +274,6 @@ mod deploy {
     }
 }
 
-/// formatting, lints of all languages, the book, the dependency policy, the size of the code, API docs
 mod check {
     use super::*;
 
@@ -320,7 +299,7 @@ mod check {
 }
 
 /// Returns a command that runs the tests of `tiers` in `path`, which is relative to `cluster-tests`.
-fn pytest(part: &str, path: &str, tiers: &str) -> Command {
+fn pytest(path: &str, tiers: &str) -> Command {
     let mut command = in_repository(&variable("BRISTLECONE_PYTHON"));
     command
         .args(["-u", "-m", "harness", "-v", "--durations=10"])
@@ -329,10 +308,11 @@ fn pytest(part: &str, path: &str, tiers: &str) -> Command {
         .env("PYTHONPATH", "cluster-tests")
         .env("BRISTLECONE_TIERS", tiers);
     // The arguments of `scripts/test`, such as `python/test_search`.
+    let part = variable("BRISTLECONE_TEST_PART");
     let parts = variable("BRISTLECONE_TEST_PARTS");
     if let Some(filter) = parts
         .lines()
-        .find_map(|argument| argument.strip_prefix(part)?.strip_prefix('/'))
+        .find_map(|argument| argument.strip_prefix(&part)?.strip_prefix('/'))
     {
         command.args(["-k", filter]);
     }

@@ -1,0 +1,92 @@
+//! The parts into which the tests are grouped. Their names are the arguments of `scripts/test`.
+
+/// A group of tests that can be run by its name.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Part {
+    pub name: &'static str,
+    pub kind: Kind,
+    description: &'static str,
+}
+
+/// Where a part has its tests of the second and third tiers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    /// It has only tests of the quick tier.
+    QuickOnly,
+    /// In the Rust test program with the part's name.
+    Program,
+    /// In Python suites, which the part's module in `cluster-tests/suites` runs.
+    Python,
+    /// In static checks, which the part's module in `cluster-tests/suites` runs.
+    Checks,
+}
+
+/// The test program that runs the Python suites and the static checks.
+pub const SUITES_PROGRAM: &str = "suites";
+
+#[rustfmt::skip]
+pub const ALL: &[Part] = &[
+    part("unit", Kind::QuickOnly, "the unit tests of all crates, and the scripts and properties of the state machine"),
+    part("tidy", Kind::QuickOnly, "repository rules: layering, idioms, file sizes, documentation links"),
+    part("fuzz", Kind::QuickOnly, "mutated bytes for every decoder (scripts/fuzz runs it for longer)"),
+    part("journey", Kind::QuickOnly, "the Python SDK through a failover, a join, TLS, search, archival and a restore"),
+    part("sim", Kind::Program, "deterministic simulation of whole clusters, and its detection of planted bugs"),
+    part("api_fuzz", Kind::Program, "requests generated from the API's descriptors, against three nodes"),
+    part("cluster", Kind::Program, "real processes: membership, corrupt files, limits, bad input, archives, backups"),
+    part("faults", Kind::Program, "crashes, hangs, partitions and disk faults under load (scripts/faults repeats one)"),
+    part("restarts", Kind::Program, "rolling restarts and a rolling upgrade behind HAProxy, under load from two SDKs"),
+    part("soak", Kind::Program, "operator actions and faults under applications (scripts/soak takes an hour)"),
+    part("python", Kind::Python, "workers of the Python SDK on three nodes"),
+    part("go", Kind::Python, "workers of the Go SDK, and the SDK benchmark"),
+    part("typescript", Kind::Python, "the TypeScript example"),
+    part("java", Kind::Python, "the Java example"),
+    part("rust", Kind::Python, "workers of the Rust SDK"),
+    part("security", Kind::Python, "SDKs and the temporal CLI over TLS, with an API key, a certificate and a JWT"),
+    part("safeguards", Kind::Python, "grace periods and confirmations of retentions, resumes, restores and backups"),
+    part("standby", Kind::Python, "a secured standby: bad backups, outages, lost nodes and operators' mistakes"),
+    part("readme", Kind::Python, "the commands of scripts/cluster, and the README's failover demo"),
+    part("aged", Kind::Python, "stores with a month of runs, and the benchmark of scripts/aged-store"),
+    part("differential", Kind::Python, "the same calls to Bristlecone and to Temporal"),
+    part("migration", Kind::Python, "moves namespaces from a real Temporal and back, also under applications"),
+    part("rules", Kind::Python, "every way to change a run, crossed with every rule and every state of a namespace"),
+    part("console", Kind::Python, "the web console and Temporal's Web UI in headless Chromium"),
+    part("monitoring", Kind::Python, "metrics, the dashboard and alerts in Prometheus; traces in an OTLP receiver"),
+    part("deploy", Kind::Python, "the Helm chart, also on kubelets; the packages, image, compose file and service"),
+    part("check", Kind::Checks, "formatting, lints, the book, the dependency policy, the size of the code, API docs"),
+];
+
+const fn part(name: &'static str, kind: Kind, description: &'static str) -> Part {
+    Part {
+        name,
+        kind,
+        description,
+    }
+}
+
+pub fn named(name: &str) -> Option<&'static Part> {
+    ALL.iter().find(|part| part.name == name)
+}
+
+/// Returns the list of parts for the help text.
+pub fn help() -> String {
+    let rows: Vec<String> = ALL
+        .iter()
+        .map(|part| format!("  {:<12} {}", part.name, part.description))
+        .collect();
+    format!("Parts:\n{}", rows.join("\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The runner builds only the programs that it knows, so the tests of any other would never run.
+    #[test]
+    fn every_program_of_process_tests_is_a_part() {
+        for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests")).unwrap() {
+            let path = entry.unwrap().path();
+            let program = path.file_stem().unwrap().to_str().unwrap();
+            assert_eq!(named(program).map(|part| part.kind), Some(Kind::Program), "{program}");
+        }
+    }
+}
