@@ -1,5 +1,7 @@
 //! Source tree rules that the compiler does not check.
 
+mod idioms;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
