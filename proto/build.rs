@@ -32,7 +32,7 @@ const OWN_FILES: &[&str] = &[
 /// The services that get a client. None has a streaming method.
 const SERVICES: [&str; 3] = ["WorkflowService", "OperatorService", "AdminService"];
 
-/// Large fields of messages that are handed from task to task: as a box they are moved for next to nothing.
+/// Large fields of messages that are passed between tasks. They are boxed, so that moving such a message is cheap.
 const BOXED: &[&str] = &[
     ".bristlecone.entity.v1.Input.kind.start",
     ".bristlecone.entity.v1.Input.kind.signal_with_start",
@@ -220,8 +220,8 @@ fn rust_module(package: &str) -> String {
     format!("crate::{}", module.replace('.', "::"))
 }
 
-/// The project's own files together with what they import: the generator looks into imported
-/// messages, and leaves out those that `extern_path` names.
+/// Compiles the project's own files together with their imports. The generator needs the imported messages, but
+/// generates no code for those that `extern_path` names.
 fn compile_own(api: &[u8]) -> Result<FileDescriptorSet, Box<dyn Error>> {
     let mut resolver = ChainFileResolver::new();
     resolver.add(IncludeFileResolver::new(".".into()));

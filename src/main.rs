@@ -7,7 +7,8 @@ use std::process::ExitCode;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// jemalloc's settings, which make the resident size follow the memory budget. Freed pages go back to the system within
-/// a second, also on an idle node. Large buffers share one arena, instead of leaving a peak in that of every thread.
+/// a second, also on an idle node. Large buffers share one arena, so that they do not each leave a peak in their own
+/// thread's arena.
 #[cfg(feature = "jemalloc")]
 #[expect(unsafe_code, reason = "jemalloc reads a C string from a symbol with this name")]
 #[cfg_attr(target_os = "linux", unsafe(export_name = "malloc_conf"))]

@@ -132,9 +132,9 @@ impl ObjectStore {
             let entries = fs::read_dir(dir).into_iter().flatten().flatten();
             for entry in entries.filter(|entry| !entry.file_name().to_string_lossy().starts_with('~')) {
                 if entry.path().is_dir() {
-                    dirs.push(entry.path())
+                    dirs.push(entry.path());
                 } else {
-                    files.push(entry.path())
+                    files.push(entry.path());
                 }
             }
         }

@@ -96,7 +96,7 @@ fn with_newer_fields(mut file: FileDescriptorProto) -> Result<Option<Vec<u8>>, B
         if message.field.iter().any(|field| field.number() == number) {
             return Err(format!("temporalio-protos has {name} now; remove it from NEWER_FIELDS").into());
         }
-        // The generator looks up the comments of every field.
+        // The generator looks up the comments of every field, so give the new field an empty source location.
         let path = vec![MESSAGE_TYPE, index, FIELD, i32::try_from(message.field.len())?];
         file.source_code_info.get_or_insert_default().location.push(Location {
             path,
@@ -114,7 +114,8 @@ fn with_newer_fields(mut file: FileDescriptorProto) -> Result<Option<Vec<u8>>, B
     Ok(Some(file.encode_to_vec()))
 }
 
-/// The same set without the source information of its files: half of its bytes, which reflection would keep in memory.
+/// Returns the same set without the source information of its files. That information is half of the set's bytes, which
+/// reflection would keep in memory.
 fn without_comments(set: &[u8]) -> Result<Vec<u8>, Box<dyn Error>> {
     const SOURCE_CODE_INFO: u32 = 9;
     let mut rest = set;

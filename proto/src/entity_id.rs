@@ -2,9 +2,9 @@
 //!
 //! # Contract
 //! An entity is identified by its namespace, its [`EntityKind`] and its business id, which is the workflow id, activity
-//! id or schedule id that the user chose. Keys, slots, tokens and visibility records hold the kind and the business id
-//! as one *encoded id*: the kind's prefix followed by the business id. The prefixes are part of the storage and wire
-//! formats and must never change. No other file names them.
+//! id, Nexus operation id or schedule id that the user chose. Keys, slots, tokens and visibility records hold the kind
+//! and the business id as one *encoded id*: the kind's prefix followed by the business id. The prefixes are part of the
+//! storage and wire formats and must never change. No other file names them.
 //!
 //! Workflows have the empty prefix, so a workflow's encoded id is its workflow id. In turn, a user-supplied workflow id
 //! that starts with another kind's prefix addresses an entity of that kind, and no workflow can be started under it.

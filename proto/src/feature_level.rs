@@ -1,4 +1,7 @@
 //! Feature levels, which decide when a cluster may start to use a new stored or wire format.
+//!
+//! A *feature level* is a number that stands for a set of formats. Each binary supports a range of levels, and a
+//! cluster's level rises when an operator finalizes an upgrade.
 
 use std::fmt;
 
@@ -42,7 +45,7 @@ pub struct FeatureLevels {
 }
 
 impl FeatureLevels {
-    /// The levels that this binary supports, unless it is capped.
+    /// The levels that this binary supports, unless `--feature-level-max` caps them.
     pub const SUPPORTED: Self = Self {
         min: FEATURE_LEVEL_MIN,
         max: FEATURE_LEVEL_MAX,

@@ -99,7 +99,7 @@ fn decode_response<M: Message + Default>(response: Response<Bytes>) -> Result<Re
     Ok(Response::from_parts(metadata, decode(encoded)?, extensions))
 }
 
-/// gRPC reports a message that does not decode as `INTERNAL`.
+/// Decodes a message. A failure has the status `INTERNAL`, as usual in gRPC.
 fn decode<M: Message + Default>(encoded: Bytes) -> Result<M, Status> {
     M::decode(encoded).map_err(|error| Status::internal(error.to_string()))
 }
@@ -198,7 +198,7 @@ pub fn is_transient(status: &Status) -> bool {
 }
 
 /// Returns whether the server was unavailable or its connection failed. The client reports the latter under various
-/// codes, such as `INTERNAL` for a call that raced with a GOAWAY, but always with a source.
+/// codes, such as `INTERNAL` for a call that raced with a GOAWAY, but the status then always has a source error.
 pub fn is_unavailable(status: &Status) -> bool {
     status.code() == tonic::Code::Unavailable || std::error::Error::source(status).is_some()
 }

@@ -5,7 +5,7 @@
 //! The messages are generated at build time. Payload data is `bytes::Bytes` (decoding a request
 //! does not copy it) and maps are ordered (equal messages have equal encodings). Encode and decode with [`Message`].
 
-// `cargo test --lib` ignores `test = false`.
+// `cargo test --lib` ignores `test = false`, so make the crate empty in that build.
 #![cfg(not(test))]
 #![forbid(unsafe_code)]
 

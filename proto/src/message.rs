@@ -2,7 +2,7 @@
 //!
 //! The methods of `prost::Message` are generic over the buffer. Each crate that calls such a method compiles the codecs
 //! of the message and of everything that it contains, and does so again for each type of buffer. [`Message`] has the
-//! same methods without type parameters, so use it instead. `scripts/code-size` finds codecs that are compiled more
+//! same methods without type parameters, so use it instead. `cargo xtask code-size` finds codecs that are compiled more
 //! than once.
 
 use bytes::{Buf, Bytes};
@@ -47,7 +47,8 @@ pub trait Message: Sized + Send + Sync {
     }
 }
 
-/// A message with a protobuf name. A bound of `prost::Name` would bring the methods of `prost::Message` into scope.
+/// A message with a protobuf name. It replaces `prost::Name`, which as a bound would bring the methods of
+/// `prost::Message` into scope.
 pub trait Name: Message {
     /// The name without the package, such as `Payload`.
     const NAME: &'static str;

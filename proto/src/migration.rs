@@ -1,4 +1,7 @@
 //! The messages of a migration, and what each of its phases means.
+//!
+//! While Temporal owns the namespace, the migration proxy on each node forwards calls to it, and adds a dirty marker to
+//! each entity that must be copied again. The cutover transfers the ownership. `migration.proto` describes each phase.
 
 pub use crate::own::bristlecone::migration::v1::*;
 use crate::record::TemporalEndpoint;
@@ -102,7 +105,8 @@ impl Migration {
         });
     }
 
-    /// Returns whether the latest cutover serves the copy as it is, because Temporal is lost.
+    /// Returns whether the latest cutover takes over the copied data as it is, without contacting Temporal, which is
+    /// lost.
     pub fn is_without_temporal(&self) -> bool {
         self.cutover
             .as_ref()
@@ -139,7 +143,8 @@ impl crate::record::Head {
 }
 
 impl crate::node::scan_runs::Cursor {
-    /// Moves past the next run of the cursor's slot.
+    /// Records that a scan of one slot's runs has seen `run_id`, at `time`. The cursor keeps the latest time, and the
+    /// runs that were seen at exactly that time.
     pub fn advance(&mut self, time: i64, run_id: String) {
         if time > self.time {
             *self = Self {

@@ -176,7 +176,7 @@ pub fn activity_not_found() -> Rejection {
     not_found("invalid activityID or activity already timed out or invoking workflow is completed")
 }
 
-/// `NOT_FOUND`: the Nexus task has a result already, or its caller no longer waits.
+/// Returns `NOT_FOUND` for a Nexus task that has a result already, or whose caller no longer waits.
 pub fn nexus_task_not_found() -> Rejection {
     not_found("Nexus task not found or already expired")
 }

@@ -33,8 +33,8 @@ pub type UnixNanos = i64;
 ///
 /// Anything that is ordered across runs, or that outlives a run, uses real time: deadline rows, the age of tasks,
 /// retention, archival and outbox sequence numbers. It is a separate type so that it cannot be written to an event or
-/// compared with a time from one by mistake. A run converts with [`crate::Run::virtual_time`] and
-/// [`crate::Run::real_time`].
+/// compared with a time from one by mistake. A run converts with `Run::virtual_time` and `Run::real_time` of the state
+/// machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RealTime(pub UnixNanos);
 
@@ -158,7 +158,7 @@ pub fn is_rfc3339(text: &str) -> bool {
 }
 
 fn parse_local_and_offset(text: &str) -> Option<(DateTime, Option<Offset>)> {
-    // jiff also accepts a space in place of the `T`, and a zone name in brackets.
+    // jiff also accepts a space in place of the `T`, and a zone name in brackets, so reject those first.
     if !matches!(text.as_bytes().get(10)?, b'T' | b't') || text.contains('[') {
         return None;
     }

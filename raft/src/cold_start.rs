@@ -10,13 +10,14 @@
 //! A replica is *forked* if it has applied entries that its leader's log does not contain.
 //!
 //! # Contract
-//! A replica is *cold* from when it is opened until it has a leader. The replicas of a new group are never cold. These
-//! rules apply when a cold voter grants a pre-vote to a cold candidate. They only delay a candidate or raise its term,
-//! which is always safe.
+//! A replica is *cold* from when it is opened until it has a leader. The replicas of a new group are never cold. A
+//! *cold start* is the election among such replicas. These rules apply when a cold voter grants a pre-vote to a cold
+//! candidate. They only delay a candidate or raise its term, which is always safe.
 //!
-//! 1. The grant does not count before the node has joined the [first group](crate::RaftConfig::first_group). That is
-//!    the meta group. So a newer copy that lost the election there cannot win any other group. A node that is found to
-//!    be forked there also stops voting in the other groups.
+//! 1. The grant does not count before the node has joined the [first group](crate::RaftConfig::first_group). A node has
+//!    *joined* a group once it has applied an entry of the group's current leader. The first group is the meta group.
+//!    So a newer copy that lost the election there cannot win any other group. A node that is found to be forked there
+//!    also stops voting in the other groups.
 //! 2. The grant does not count while a cold voter with a longer log responds, for up to [`YIELD_TIME`]. So a newer copy
 //!    that is running wins every group.
 //! 3. With a majority of such grants, the candidate raises its term by [`SKIPPED_TERMS`] and campaigns again. So a copy
@@ -38,13 +39,14 @@ use crate::{FIRST_INDEX, GroupId, NodeId};
 
 /// Far more elections than take place between the snapshots of two disks.
 pub(crate) const SKIPPED_TERMS: u64 = 100_000;
-/// Enough for the elections of the voter with the longest log. It may be unable to win, so there is a limit.
+/// How long rule 2 applies. That is long enough for the voter with the longest log to be elected. That voter may be
+/// unable to win, so the wait has a limit.
 const YIELD_TIME: Duration = Duration::from_secs(4);
 
 /// One replica's part in a cold start.
 #[derive(Debug)]
 pub(crate) struct ColdStart {
-    /// A term from this one on shows that terms were skipped.
+    /// Once the term has reached this value, terms have already been skipped.
     skipped_from: u64,
     /// `None` once the replica has had a leader.
     cold: Mutex<Option<Cold>>,
@@ -68,7 +70,8 @@ impl ColdStart {
             awaits_first_group,
             ..Cold::default()
         });
-        // The candidate may have begun from a lower term than this replica.
+        // A candidate that has already skipped terms may have begun from a lower term than this replica. So a term
+        // counts as skipped once it is higher than this replica's by half of `SKIPPED_TERMS`.
         Self {
             skipped_from: stored_term(log, group) + SKIPPED_TERMS / 2,
             cold: Mutex::new(cold),
@@ -106,6 +109,7 @@ impl ColdStart {
             return false;
         };
         cold.granted.insert(voter);
+        // The candidate's own vote counts too.
         cold.granted.len() + 1 > voters / 2
     }
 }
@@ -134,7 +138,7 @@ pub(crate) fn abstains(node: &Node, group: &Group) -> bool {
 /// Returns whether a replica has applied an entry of its current leader, and was not forked before that.
 fn has_joined(group: &Group) -> bool {
     let applied = group.inner.shared.with_applied(|applied| applied.log_id);
-    // The published term may lag behind the stored one.
+    // Read the term from the log, because the term that openraft publishes may lag behind it.
     let is_current = |applied: LogId| applied.leader_id.term >= stored_term(&group.inner.log, group.id());
     !group.inner.link.cold_start.is_cold() && group.forked_at().is_none() && applied.is_some_and(is_current)
 }

@@ -1,4 +1,7 @@
-//! Raft settings, and their translation to openraft's configuration.
+//! Raft settings, and their translation to openraft's configuration. The node passes them to [`crate::Groups::new`].
+//!
+//! The *lease* here is Raft's leader lease, and not the shorter lease for soft starts. A node is *starved* while it is
+//! so short of CPU or disk time that its messages are expected to be late.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -23,8 +26,8 @@ pub struct RaftConfig {
     pub election_min: Duration,
     /// Upper bound of the election timeout. It is also the leader lease.
     pub election_max: Duration,
-    /// How long a group must be idle before it sleeps (`sleep.rs`). It counts as at least twice the lease. The first
-    /// proposal afterwards takes one more round trip.
+    /// How long a group must be idle before it sleeps (`sleep.rs`). A value below twice the lease is raised to that.
+    /// The first proposal to a sleeping group takes one more round trip.
     pub sleep_after: Duration,
     /// How much longer a follower waits for a silent leader while [starved](crate::Groups::set_starved).
     pub starved_election_delay: Duration,
@@ -48,7 +51,8 @@ pub struct RaftConfig {
     /// How long a follower that was not needed for a commit is sent nothing, so that it syncs several entries at once.
     /// A commit can take this much longer when another follower fails. It must be shorter than `heartbeat`.
     pub deferral_delay: Duration,
-    /// A group whose followers serve reads, and therefore get entries and commits without these two delays.
+    /// A group whose followers serve reads, and therefore get entries and commits without `commit_delay` and
+    /// `deferral_delay`.
     pub prompt_group: Option<GroupId>,
     /// A group that describes the others, and is therefore elected before them after a restart (`cold_start.rs`).
     pub first_group: Option<GroupId>,
@@ -72,11 +76,12 @@ pub struct RaftConfig {
     /// The limit on the retained log bytes for all groups together. The log needs memory for each entry, and a file for
     /// each segment.
     pub keep_log_total_bytes: u64,
-    /// Size of the first files of a snapshot. Those of a large snapshot grow.
+    /// Size of the first files of a snapshot. The later files of a large snapshot are larger.
     pub snapshot_file_bytes_min: u64,
     /// Size of one snapshot chunk.
     pub snapshot_chunk_bytes: usize,
-    /// A pause after each KiB of a snapshot, with which a simulated store takes as long to copy as a large one.
+    /// A pause after each KiB of a snapshot that is sent. The simulation uses it to make its small stores take as long
+    /// to copy as large ones.
     pub snapshot_pause_per_kib: Duration,
     /// How long the sender waits for a snapshot chunk to be acknowledged.
     pub snapshot_chunk_timeout: Duration,
@@ -86,8 +91,8 @@ pub struct RaftConfig {
     pub snapshots_max: usize,
     /// Directory in the node's `Vfs` for the files of snapshots in transfer. Leftovers are removed at startup.
     pub staging_dir: PathBuf,
-    /// The highest feature level that this node understands. It stops on an entry, snapshot or cursor above this level.
-    /// The default is no limit.
+    /// The highest feature level that this node understands. It stops on an entry, snapshot or stored group above this
+    /// level. By default, there is no limit.
     pub feature_level_max: u32,
 }
 
@@ -117,7 +122,8 @@ impl Default for RaftConfig {
             flush_interval: Duration::from_secs(60),
             keep_log_bytes: 64 << 20,
             keep_log_for_slow_bytes: 1 << 30,
-            // Entries are not compressed, and applying a byte of them costs a fraction of exporting a stored one.
+            // Stored rows are compressed and entries are not. Applying a byte of entries also costs a fraction of
+            // exporting a stored byte. So the log is the cheaper way to catch up even if it is larger than the rows.
             keep_log_per_stored_byte: 2,
             keep_log_total_bytes: 16 << 30,
             snapshot_file_bytes_min: 8 << 20,

@@ -13,8 +13,9 @@
 //! | decision (e, n, t) | e = cursor's epoch, n = cursor's number + 1, t ≥ cursor's time | (e, n, t, next hash) |
 //! | `Split` (e, n, t) | as a decision | the same, but in the next epoch, so the leader must begin again |
 //!
-//! In the table, e is the epoch, n the sequence number and t the shard time. Each entry also names the log index of
-//! the meta group that it depends on, and the cursor records the highest such index of all accepted entries.
+//! In the table, e is the epoch, n the sequence number and t the shard time. The hash covers all accepted entries, so
+//! that replicas can be compared. Each entry also names the log index of the meta group that it depends on, and the
+//! cursor records the highest such index of all accepted entries.
 //!
 //! The cursor also records the highest feature level of all accepted entries. A decision below that level is rejected,
 //! because its proposer may have rewritten rows in an older format.
@@ -54,7 +55,7 @@ pub enum RejectReason {
     Number,
     /// The entry's time is earlier than the shard time.
     Time,
-    /// The entry writes or cuts outside the group's extent.
+    /// The entry writes outside the group's range of slots (its extent), or is a split that is invalid for that range.
     Extent,
     /// The entry's feature level is lower than that of an earlier entry.
     FeatureLevel,
@@ -68,7 +69,7 @@ pub(crate) fn epoch_of(cursor: &record::Cursor) -> EpochId {
     }
 }
 
-/// Returns the cursor after `entry`, or the reason for rejecting the entry. `raw` is the entry's encoded envelope.
+/// Returns the cursor after `entry`, or the reason for rejecting the entry. `raw` is the encoded form of `entry`.
 pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> Result<record::Cursor, RejectReason> {
     let current = epoch_of(cursor);
     let feature_level = u32::from(entry.feature_level);
@@ -110,6 +111,7 @@ pub(crate) fn advance(cursor: &record::Cursor, entry: &Envelope, raw: &[u8]) -> 
 
     Ok(record::Cursor {
         term: entry.epoch.term,
+        // A split ends the epoch, so the cursor moves on to the next one.
         restart: entry
             .epoch
             .restart

@@ -1,5 +1,9 @@
 //! Log entries and their encoding. An entry is encoded once, and the same bytes are then stored and sent.
 //!
+//! `group.rs` encodes the entries, and `replay.rs` decodes them. A *begin* entry opens an epoch, and a *decision* is
+//! one batch of writes that the leader proposes in that epoch (`cursor.rs`). The *restart* number counts the epochs
+//! within a Raft term.
+//!
 //! # Contract
 //! An entry is a `raft.v1.Entry`. In a normal entry, the field `normal` holds an *envelope*: a 52-byte header with
 //! little-endian numbers, followed by the mutations (an encoded `storage` batch).
@@ -41,7 +45,8 @@ const SPLIT_BYTES: usize = 12;
 /// Field numbers of `raft.v1.Entry`.
 const LOG_ID_FIELD: u32 = 1;
 const NORMAL_FIELD: u32 = 4;
-/// Maximum size of an entry in addition to its mutations, in bytes.
+/// Maximum size of an entry in addition to its mutations, in bytes. The last 8 bytes allow for the protobuf key and
+/// length of the envelope.
 pub(crate) const ENTRY_OVERHEAD: usize = HEADER + SPLIT_BYTES + LOG_ID_RESERVE + 8;
 /// Bytes reserved after the payload for the log id, including its protobuf key and length.
 const LOG_ID_RESERVE: usize = 40;
@@ -72,12 +77,12 @@ pub struct Envelope {
 /// Why an entry could not be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
-    #[error("entry is truncated or malformed")]
+    #[error("the entry is truncated or malformed")]
     Malformed,
-    #[error("entry checksum mismatch")]
+    #[error("checksum mismatch, so the entry is corrupt")]
     Corrupt,
     /// The entry was written by a newer version.
-    #[error("entry has an unknown format or kind: use a newer version")]
+    #[error("the entry has an unknown format or kind: use a newer version of Bristlecone")]
     Unknown,
 }
 
@@ -140,6 +145,7 @@ impl Envelope {
             _ => return Err(EntryError::Unknown),
         };
         let feature_level = rest.get_u16_le();
+        // This is the id of the encryption key. This version cannot decrypt entries.
         if rest.get_u32_le() != 0 {
             return Err(EntryError::Unknown);
         }
@@ -168,6 +174,7 @@ impl Envelope {
             Kind::Split(_) => 3,
         });
         to.put_u16_le(self.feature_level);
+        // The id of the encryption key: the mutations are not encrypted.
         to.put_u32_le(0);
         to.put_u64_le(self.epoch.term);
         to.put_u64_le(self.epoch.restart);

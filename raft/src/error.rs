@@ -1,4 +1,6 @@
 //! The errors of this crate, grouped by what the caller can do about them.
+//!
+//! To *flush* is to write the state store's recent rows from memory to disk.
 
 use bristlecone_storage::fatal::FatalError;
 
@@ -110,8 +112,9 @@ pub enum ProposeError {
         /// The limit in bytes.
         max: usize,
     },
-    /// The entry was committed as a no-op, for example because of a stale epoch or a wrong sequence number.
-    #[error("the write was not applied, because it was based on an outdated state of the group")]
+    /// Nothing was written. The entry was committed as a no-op, for example because of a stale epoch or a wrong
+    /// sequence number, or it was a split that is invalid or has to wait for a change of voters.
+    #[error("the write was not applied, because it is not valid in the current state of the Raft group")]
     Rejected,
     /// The entry may have been applied, or may be applied later. The epoch has ended.
     #[error("the outcome is unknown: the write was not confirmed, but may still be applied")]
@@ -128,7 +131,7 @@ pub enum ReadError {
         hint: Option<NodeId>,
     },
     /// No quorum confirmed the leadership in time.
-    #[error("no quorum responded")]
+    #[error("cannot confirm the read: no quorum responded")]
     NoQuorum,
     /// The group has stopped.
     #[error("the group has stopped")]

@@ -1,4 +1,7 @@
-//! The wire format of the messages between replicas.
+//! The wire format of the messages between replicas. The sending side encodes them, mostly in `network.rs`, and
+//! `inbound.rs` decodes them.
+//!
+//! A *suspension* tells a replica that it has lost acknowledged entries, and must stop voting.
 //!
 //! # Contract
 //! A request consists of a version byte (1), a kind byte, the group id (8 bytes) and a body. A response consists of a
@@ -51,7 +54,8 @@ pub(crate) enum Status {
     Ok,
     /// The callee has no replica of the group, at least not yet.
     NoSuchGroup,
-    /// The callee's replica has stopped.
+    /// The callee's replica has stopped, or refuses entries because its disk is nearly full or its log has diverged
+    /// from the leader's.
     Stopped,
     /// The request could not be decoded.
     Malformed,
@@ -108,7 +112,7 @@ pub(crate) struct VoteResponse {
     pub last: Option<record::LogId>,
     #[prost(bool, tag = "3")]
     pub granted: bool,
-    /// See `cold_start.rs`.
+    /// Whether the voter has had no leader since its replica was opened (`cold_start.rs`).
     #[prost(bool, tag = "4")]
     pub is_cold: bool,
 }
@@ -132,7 +136,7 @@ pub(crate) struct TransferResponse {
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct SnapshotOpen {
-    /// The transfer id, chosen at random by the sender.
+    /// The transfer id, which is random. It is 0 in a request that only reserves capacity at the receiver.
     #[prost(uint64, tag = "1")]
     pub transfer: u64,
     #[prost(message, optional, tag = "2")]
@@ -142,7 +146,7 @@ pub(crate) struct SnapshotOpen {
     pub state: Option<record::GroupState>,
     #[prost(message, optional, tag = "4")]
     pub extent: Option<record::Extent>,
-    /// The group's share of the sender's store, or 0 if it is unknown.
+    /// The estimated size of the group's rows on the sender's disk, or 0 if it is unknown.
     #[prost(uint64, tag = "5")]
     pub estimated_bytes: u64,
 }
@@ -191,7 +195,8 @@ pub(crate) struct SnapshotResponse {
     pub vote: Option<record::Vote>,
 }
 
-/// Asks any replica to send a snapshot: an open request and the chunks. It responds after the last chunk.
+/// Asks any replica to send a snapshot: an open request and the chunks. The replica responds to this request after it
+/// has sent the last chunk.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct SnapshotFetch {
     /// The transfer id to use.

@@ -38,7 +38,7 @@ pub struct Position {
     pub term: u64,
     /// The entry's index.
     pub index: u64,
-    /// The cursor after the entry.
+    /// The position of the last applied batch in its epoch, as of the entry (`cursor.rs`).
     pub cursor: record::Cursor,
     /// The group's slots.
     pub extent: record::Extent,
@@ -146,7 +146,8 @@ impl Group {
                 "the entries of earlier leaders are not applied yet".to_string(),
             ));
         }
-        // A later epoch or term either follows such a proposal in the log, or turns it into a no-op.
+        // A proposal with an unknown outcome may still be applied, but only until a later epoch or term begins. After
+        // that, the proposal either was applied already or becomes a no-op.
         if state
             .unknown
             .is_some_and(|epoch| epoch.term == leader.term && epoch >= self.inner.shared.epoch())
@@ -184,6 +185,7 @@ struct State {
     unknown: Option<EpochId>,
     /// The latest pause.
     pause: Option<Pause>,
+    /// The end of the delay that [`Group::pause_proposals`] has set. It is independent of `pause`.
     paused_until: Option<Instant>,
 }
 
@@ -202,6 +204,7 @@ enum Cut {
     /// A proposal that passed the gate before the pause is still in flight.
     Pending,
     At(Position),
+    /// The pause has no position, for one of the reasons in the module's contract.
     Broken,
 }
 
@@ -229,6 +232,8 @@ impl ProposalGate {
                 return false;
             }
             state.in_flight += 1;
+            // This proposal passes although the pause has expired without being ended, or has no position yet. The
+            // position could then include the proposal, so the pause gets none.
             let overtaken = state
                 .pause
                 .as_mut()

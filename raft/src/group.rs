@@ -1,11 +1,10 @@
 //! This node's replica of one Raft group. A shard's actor, or the leader of the metadata, uses it to propose writes and
 //! to confirm reads.
 //!
-//! An *epoch* is a period in which the proposer's in-memory state is known to match the group's rows. Every proposal
-//! names its epoch, and is not applied if a newer epoch has begun (`cursor.rs`).
+//! Every proposal names its epoch, and is not applied if a newer epoch has begun (`cursor.rs`).
 //!
-//! Membership changes and leadership transfers are in `membership.rs`. Backups use `gate.rs` and `shipping.rs`.
-//! Splits are in `split.rs`.
+//! A *decision* is one proposed batch of writes. The *lease* here is Raft's leader lease. Membership changes and
+//! leadership transfers are in `membership.rs`. Backups use `gate.rs` and `shipping.rs`. Splits are in `split.rs`.
 //!
 //! # Contract
 //! - [`Group::begin`] opens an epoch. When it returns, every entry that was ever acknowledged is applied on this node.
@@ -150,8 +149,8 @@ impl Group {
         self.inner.shared.with_applied(|applied| applied.extent)
     }
 
-    /// Returns whether both handles refer to the same running instance of a replica. When a split fills an empty
-    /// replica, that replica is reopened as a new instance.
+    /// Returns whether both handles refer to the same running instance of a replica. If a split supplies the rows of a
+    /// replica that was waiting for its first snapshot, that replica is reopened as a new instance.
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.inner, &other.inner)
     }
@@ -279,7 +278,7 @@ impl Group {
         Box::pin(async move {
             let lease = self.inner.config.lease();
             let began = Instant::now();
-            // The barrier may have to wait for the heartbeat in flight, and then for its own.
+            // Allow two leases, because the barrier may have to wait for the heartbeat in flight, and then for its own.
             let wait = lease * 2 + self.if_starved(self.inner.config.starved_commit_delay);
             let barrier = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(wait);
             let confirmed = timeout(wait, self.wake_if_slow(self.inner.core.ensure_linearizable(barrier))).await;
@@ -349,7 +348,7 @@ impl Group {
             .collect();
         let extent = applied.extent.unwrap_or_default();
 
-        // The link also remembers replicas that have since been removed.
+        // `link` also remembers replicas that have since been removed, so report only current members.
         let mut suspended = self.inner.link.suspended();
         suspended.retain(|node| membership.get_node(node).is_some());
 
@@ -366,6 +365,7 @@ impl Group {
         record::GroupStatus {
             stalled_ms: self.inner.stalls.observe(term, last_index, &matched, stall_min),
             refuses_entries: self.inner.refuses_entries.load(Ordering::Relaxed) && metrics.state != ServerState::Leader,
+            // In the status, 0 stands for no leader or no entry.
             group_id: self.id(),
             term,
             leader: metrics.current_leader.unwrap_or(0),
@@ -484,7 +484,8 @@ impl Group {
                     .await
                     .ok()?;
                 match response.await.ok()? {
-                    // Nothing was appended, and a round of heartbeats may renew the lease.
+                    // The lease has expired, so nothing was appended. Renew it with a round of heartbeats, and try
+                    // again.
                     Err(ClientWriteError::ForwardToLeader(forward))
                         if forward.reason == ForwardReason::LeaseExpired && Instant::now() < renewed_by => {}
                     outcome => return Some(outcome),
@@ -512,7 +513,7 @@ impl Group {
         }
     }
 
-    /// Returns `delay` while the node is starved, and otherwise zero.
+    /// Returns `delay` while the node is starved (short of CPU or disk time), and otherwise zero.
     pub(crate) fn if_starved(&self, delay: Duration) -> Duration {
         if self.inner.is_starved.load(Ordering::Relaxed) {
             delay

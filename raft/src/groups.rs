@@ -1,6 +1,9 @@
 //! Manages all Raft groups of a node: opens, creates and removes them, flushes their rows and purges their logs. The
 //! node creates one [`Groups`] at startup, and its reconciler then adds and removes replicas.
 //!
+//! An *empty replica* is one that waits for its first snapshot. A *tombstone* records the last entry that a removed
+//! replica had acknowledged.
+//!
 //! # Contract
 //! A group exists on this node iff the state store has its `State` row.
 //!
@@ -165,7 +168,8 @@ impl Groups {
             self.node.require_rows(&stored)?;
             for id in stored {
                 match self.node.open(id).await {
-                    // Its parent has just replayed the split. `open_children` waits for room to flush it.
+                    // This is the child of a split that its parent has just replayed. Skip it: `open_children` opens it
+                    // once there is room to flush its rows.
                     Err(Error::Busy(_) | Error::NoRoom) if self.node.snapshots.splits.is_unopened(id) => {}
                     opened => drop(opened?),
                 }
@@ -206,8 +210,9 @@ impl Groups {
         })
     }
 
-    /// Like [`Groups::create`], for a group whose rows are already in the store and were written up to `cursor`. Every
-    /// member must have the same rows. Replicas that are added later get them in a snapshot.
+    /// Like [`Groups::create`], for a group whose rows are already in the store and were written up to `cursor`, the
+    /// position of the last applied batch (`cursor.rs`). Every member must have the same rows. Replicas that are added
+    /// later get them in a snapshot.
     ///
     /// # Errors
     /// As for [`Groups::create`].
@@ -286,7 +291,8 @@ impl Groups {
         self.node.listed.subscribe()
     }
 
-    /// Flushes the rows of all groups. The child of a split waits for a flush, which is short if another precedes it.
+    /// Flushes the rows of all groups. The child of a split cannot open before a flush, so flushing shortly before a
+    /// split shortens that wait.
     ///
     /// # Errors
     /// [`Error::NoRoom`] if the disk cannot take the rows, or [`Error::Storage`] if the flush fails.
@@ -382,8 +388,8 @@ impl Node {
         self.groups.read().get(&id).cloned()
     }
 
-    /// Fails unless the disk can take the unflushed rows. A flush that fails would stop the node, whereas the log has
-    /// its space already.
+    /// Fails unless the disk can take the unflushed rows. A failed flush would stop the node. Postponing the flush is
+    /// safe, because the entries are in the log, whose files are already allocated.
     pub fn require_room_to_flush(&self) -> Result<(), Error> {
         if self
             .env
@@ -432,7 +438,8 @@ impl Node {
             self.snapshots.claim(id, applied.extent).map_err(Error::ExtentTaken)?;
             drop(own_rows);
 
-            // The child of a split is not durable yet. A crash must not leave its log without its rows.
+            // The rows of a split's child may not be durable yet. Flush them before the child writes to its log, so
+            // that a crash cannot leave a log without rows.
             if shared.persisted()?.last_log_id < applied.log_id && !planted!(SplitChildNotFlushed) {
                 self.require_room_to_flush()?;
                 self.flush().await?;
@@ -513,9 +520,9 @@ impl Node {
     /// Reconciles a group's log with its rows after a restart.
     ///
     /// openraft applies committed entries even if this node has not synced them yet, so after a crash the rows may be
-    /// ahead of the log. So may rows that a repair fetched. If the log does not have the last applied entry, or has
-    /// another one in its place, the log is reset to start after it. If the log has a vote, the vote is kept. Otherwise
-    /// a vote is derived from the last applied entry.
+    /// ahead of the log. Rows that a repair fetched may be ahead of the log too. If the log does not have the last
+    /// applied entry, or has a different entry at that index, the log is reset to start after it. If the log has a
+    /// vote, the vote is kept. Otherwise a vote is derived from the last applied entry.
     ///
     /// The opposite case, in which the rows are older than the start of the log, is an error. No crash can cause it.
     async fn align_log(&self, id: GroupId, applied: &AppliedState) -> Result<(), Error> {
@@ -656,7 +663,8 @@ async fn publish_leadership(core: Core, me: NodeId, leads: watch::Sender<Leaders
     }
 }
 
-/// Returns why openraft has stopped a group. Its own `reason` is only text, so the kind comes from the storage.
+/// Returns why openraft has stopped a group. openraft's `reason` is only text, so the state machine and the log are
+/// asked whether the disk is full.
 fn core_failure(shared: &Shared, log: &Log, reason: String) -> FatalError {
     let failure = shared
         .failure

@@ -1,12 +1,13 @@
-//! The heartbeat ticker: one timer for all of a node's groups.
+//! The heartbeat ticker: one timer for all of a node's groups. [`Groups::open_existing`] starts it.
 //!
 //! By default, openraft gives each group a heartbeat timer and an election timer. Instead, a single timer triggers the
-//! heartbeats of all groups that this node leads. They are sent at the same moment, so they share a write. A group's
-//! election timer runs only while its leader is unknown or silent, which is when an election may be needed.
+//! heartbeats of all groups that this node leads. They are sent at the same moment, so they share a write to the
+//! socket. A group's election timer runs only while its leader is unknown or silent, which is when an election may be
+//! needed.
 //!
 //! # Contract
-//! - A leader sends a heartbeat every [`crate::RaftConfig::heartbeat`], unless its group is idle. An idle group
-//!   *sleeps*, and its leader sends cheaper *pulses* instead (`sleep.rs`).
+//! - A leader sends a heartbeat every [`crate::RaftConfig::heartbeat`], unless its group is idle. An idle group sends
+//!   pulses instead (`sleep.rs`).
 //! - On a LAN, the timer of an awake follower is always running before an election can become due. The ticker looks at
 //!   each group at least once per pulse interval, and twice per heartbeat interval once its leader is overdue. An
 //!   election is not due until the lease and the election timeout have passed, which takes longer than those two
@@ -37,7 +38,7 @@ use crate::sleep::Pulses;
 /// The part of the ticker that a node's groups share.
 #[derive(Debug, Default)]
 pub(crate) struct Ticker {
-    /// Whether the ticker may have no heartbeats planned.
+    /// Set while the ticker may have seen no awake leader, and so may not run again before the next pulse is due.
     is_resting: AtomicBool,
     requested: Notify,
 }
@@ -49,7 +50,8 @@ pub(crate) struct LeaderContact {
     pub append: LastTime,
     /// The last pulse that this replica confirmed.
     pub pulse: LastTime,
-    /// Whether openraft's election timer is running. The lock orders a suspension with the ticker's changes.
+    /// Whether openraft's election timer is running. The lock keeps the ticker from restarting the timer of a replica
+    /// that is being suspended.
     timer_enabled: Mutex<bool>,
 }
 
@@ -126,7 +128,8 @@ pub(crate) async fn run_ticker(groups: Groups, heartbeat: Duration) {
     let mut pulse_at = Instant::now();
     let mut pulses = Pulses::default();
     loop {
-        // This comes first, so that a group which wakes after this pass has seen it causes another pass.
+        // Set the flag before looking at the groups. A group that wakes after this pass has looked at it then finds the
+        // flag set, and causes another pass.
         ticker.is_resting.store(true, Ordering::SeqCst);
         let now = Instant::now();
         let open = groups.list();
@@ -194,7 +197,7 @@ impl Group {
             || self.inner.sleep.is_confirmed_by(node, within)
     }
 
-    /// Returns the distance to the farthest voter.
+    /// Returns the round-trip time to the farthest voter.
     pub fn round_trip(&self) -> RoundTrip {
         let members = self.inner.shared.with_applied(|applied| applied.membership.clone());
         let farthest = members
@@ -210,6 +213,7 @@ impl Group {
         let leadership = *self.inner.leadership.borrow();
         let contact = &self.inner.leader_contact;
         let config = &self.inner.config;
+        // The leader is overdue once its heartbeat is late by half an interval.
         let is_silent = contact.append.elapsed() >= config.heartbeat * 3 / 2
             && !contact.pulse.is_within(config.pulse_interval() + config.heartbeat / 2);
         let is_overdue = !leadership.is_local && (leadership.leader.is_none() || is_silent);
@@ -221,7 +225,7 @@ impl Group {
     pub(crate) fn set_election_timer(&self, is_needed: bool) {
         let mut enabled = self.inner.leader_contact.timer_enabled.lock();
         let enable = is_needed && !self.is_suspended();
-        // Each call wakes openraft's task.
+        // Call openraft only if the value changes, because each call wakes its task.
         if std::mem::replace(&mut *enabled, enable) != enable {
             self.inner.core.runtime_config().elect(enable);
         }
@@ -236,7 +240,8 @@ impl Group {
             true => config.heartbeat * 3 / 2,
             false => config.lease() + config.election_min + round_trip.allowance(Wait::Election),
         };
-        // openraft's random timeout has long passed during sleep, so the replicas are staggered here.
+        // In a sleeping group, openraft's random election timeout has long passed, so all replicas would campaign at
+        // once. Each replica therefore waits for a different percentage of a heartbeat interval.
         let share = (xxh3_64_with_seed(&self.id().to_le_bytes(), self.inner.me) % 100) as u32;
         let after_pulse = config.pulse_interval() + config.lease() + config.heartbeat * share / 100;
         let delay = self.if_starved(config.starved_election_delay);

@@ -123,15 +123,17 @@ async fn append(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Statu
     }))
 }
 
-/// Returns whether this replica has applied entries that a leader's log, which has `ids`, cannot contain. openraft
-/// would acknowledge the leader's entries without replacing them.
+/// Returns whether this replica is *forked*: it has applied entries that the leader's log cannot contain. `ids` are
+/// some log ids of the leader. The caller must then reject the append, because openraft would acknowledge the leader's
+/// entries without replacing the applied ones.
 fn is_forked(group: &Group, vote: &Vote, mut ids: impl Iterator<Item = LogId>) -> bool {
     let Some(applied) = group.inner.shared.with_applied(|applied| applied.log_id) else {
         return false;
     };
-    // Within one log, ids grow with the index.
+    // Within one log, ids grow with the index. So an id whose order relative to `applied` differs from the order of
+    // their indexes belongs to a different log.
     let contradiction = ids.find(|id| id.cmp(&applied) != id.index.cmp(&applied.index));
-    // A deposed leader may well have other entries.
+    // A deposed leader may well have other entries, so ignore a sender whose vote is older than this replica's.
     if let Some(id) = contradiction
         && local_vote(group).0.is_none_or(|own| own.leader_id <= vote.leader_id)
     {
@@ -157,7 +159,8 @@ async fn vote(node: &Node, group: &Group, body: Bytes, pre: bool) -> Result<Byte
     let is_unfit = group.is_suspended() || tombstone::forbids(&group.inner.log, group.id(), last_log_id);
     let (vote, last) = local_vote(group);
     let leadership_transfer_from = rpc.transfer_from.as_ref().map(types::vote_from);
-    // As with openraft's lease, only the leader that this replica follows can waive it.
+    // A replica refuses votes while it receives pulses, as it does during openraft's lease. The exception is a
+    // leadership transfer by the leader that this replica follows.
     let is_transfer = leadership_transfer_from.is_some() && leadership_transfer_from == vote;
     if is_unfit || cold_start::abstains(node, group) || (!is_transfer && group.has_sleeping_leader()) {
         let response = frame::VoteResponse {
@@ -240,8 +243,8 @@ async fn snapshot_done(node: &Arc<Node>, group: &Group, body: Bytes) -> Result<B
         .ok_or(Status::Stopped)
 }
 
-/// Installs a complete transfer. Discards it if, once its turn has come, another group has some of its slots or there
-/// is no room for the flush that an installation begins with.
+/// Installs a complete transfer. Installations run one at a time. When this one's turn comes, the snapshot is discarded
+/// if another group has some of its slots or there is no room for the flush that an installation begins with.
 async fn install_snapshot(node: &Node, group: &Group, transfer: u64) -> Result<Bytes, Status> {
     // Complete the transfer first, or it could be evicted as idle while it waits.
     let (vote, meta, snapshot) = match node.snapshots.done(group.id(), transfer).await {
@@ -275,7 +278,7 @@ async fn install_snapshot(node: &Node, group: &Group, transfer: u64) -> Result<B
 fn suspend(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Status> {
     let notice: Suspension = decode(body)?;
     let vote = notice.vote.as_ref().map(types::vote_from).ok_or(Status::Malformed)?;
-    // Only the current leader may suspend a replica.
+    // Only the current leader may suspend a replica, so ignore a notice with an outdated vote.
     let (known, last) = local_vote(group);
     if vote.leader_id.node_id == from && vote.committed && known.is_none_or(|known| known.leader_id <= vote.leader_id) {
         if !group.is_suspended() {
@@ -284,7 +287,8 @@ fn suspend(group: &Group, from: NodeId, body: Bytes) -> Result<Bytes, Status> {
                 leader = from,
                 "this replica lost entries and is now suspended"
             );
-            // The suspension flag is lost on restart, so persist a tombstone for the lost entries.
+            // The suspension flag is lost on restart, so persist the last acknowledged log id, which keeps restricting
+            // this replica's votes (`tombstone.rs`).
             tombstone::raise(&group.inner.log, group.id(), notice.acknowledged, Box::new(drop));
         }
         group.suspend();

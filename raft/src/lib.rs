@@ -7,7 +7,7 @@
 //! # Contract
 //! - Only this crate depends on openraft, and none of openraft's types is stored or sent.
 //! - A write that [`Group::propose`] acknowledged survives the loss of any minority of the group's nodes.
-//! - A batch, or *decision*, that was based on stale in-memory state is never applied (`cursor.rs`).
+//! - A proposed batch (a *decision*) that was based on stale in-memory state is never applied (`cursor.rs`).
 //! - A storage error stops the group and is reported to [`Observer::fatal`]. The node must then exit.
 //! - An entry or snapshot that this node does not understand also stops the group. It is never skipped.
 

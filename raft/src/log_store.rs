@@ -1,4 +1,5 @@
-//! Implements openraft's log storage for one group on top of the node's segment log.
+//! Implements openraft's log storage for one group on top of the node's segment log, which all groups share. The
+//! *commit marker* is the stored id of the last entry that is known to be committed.
 //!
 //! # Contract
 //! Operations are visible immediately and become durable in call order, so only `save_vote` waits for the disk. An
@@ -117,7 +118,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
         let mut vote = self.state().vote.map(decode_vote).transpose()?;
-        // A restarted leader is elected in the next term. With its term lowered here, it resumes the old one.
+        // A restarted leader must be elected in the next term. This planted bug lowers the stored term, so that the
+        // leader resumes its old one.
         if let Some(vote) = vote.as_mut().filter(|vote| planted!(TermResumed) && vote.committed) {
             vote.leader_id.term = vote.leader_id.term.saturating_sub(1);
         }
@@ -172,7 +174,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             return Ok(None);
         };
         let record = record::LogId::decode(bytes).map_err(|_| unreadable("commit marker"))?;
-        // Resetting the log keeps the commit marker, so the marker may refer to entries that no longer exist.
+        // Resetting the log keeps the commit marker, so the marker may refer to entries that no longer exist. Limit it
+        // to the last entry.
         Ok(Some(types::log_id_from(&record)).min(state.last.as_ref().map(types::log_id_from)))
     }
 
@@ -197,7 +200,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
-        // The result is not awaited. A failure poisons the log, so the next append or vote reports it.
+        // The result is not awaited. A failure stops the log for good, so the next append or vote reports it.
         self.log
             .truncate_after(self.shared.group, last.as_ref().map(types::log_id_to), Box::new(drop));
         Ok(())

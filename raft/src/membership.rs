@@ -1,6 +1,8 @@
 //! Membership changes and leadership transfers of a [`Group`]. The node's reconciler calls these methods on the leader,
 //! to make the group match the metadata.
 //!
+//! A *lease* is the duration of Raft's leader lease ([`crate::RaftConfig::lease`]).
+//!
 //! # Contract
 //! - Only one change runs at a time.
 //! - A member must be a learner before it becomes a voter.
@@ -190,6 +192,7 @@ impl Group {
         })
     }
 
+    /// Applies a membership change. With `retain`, voters that the change drops stay in the group as learners.
     async fn change(&self, change: ChangeMembers<NodeId, Member>, retain: bool) -> Result<(), Error> {
         self.wake();
         let changed = async {

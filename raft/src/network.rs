@@ -41,7 +41,7 @@ use crate::tombstone;
 use crate::transport::{Lane, Transport, TransportError};
 use crate::types::{self, LeaderId, LogId, Member, TypeConfig, Vote};
 
-/// With this many doublings, appends get through at 128 KB per second.
+/// The limit on [`Peer::doublings`]. At this limit, an append meets its timeout on a link of 128 KB per second.
 const DOUBLINGS_MAX: u32 = 5;
 
 pub(crate) type Rpc<T> = Result<T, RPCError<TypeConfig>>;
@@ -68,7 +68,7 @@ pub(crate) struct Peer {
     /// The highest log id that the replica has acknowledged.
     acknowledged: Mutex<Option<LogId>>,
     suspended: AtomicBool,
-    /// How often the time that an append gets for its bytes is doubled, because the link has been too slow for it.
+    /// How many times the time allowed per byte of an append has been doubled, because appends have timed out.
     doublings: AtomicU32,
     pub pace: Arc<Pace>,
 }
@@ -209,8 +209,9 @@ impl Peer {
         replication_time(bytes) * (1 << self.doublings.load(Ordering::Relaxed))
     }
 
-    /// Adapts [`Peer::transfer_time`] to an append that `took` this much of its `timeout`. Without that, a slow link
-    /// would carry the same entries for ever.
+    /// Adapts [`Peer::transfer_time`] after an append that lasted for `took`. The time is doubled after a timeout, and
+    /// halved again after an append that needed less than an eighth of its `timeout`. Otherwise the same entries would
+    /// time out and be resent for ever on a slow link.
     pub fn note_transfer(&self, took: Duration, timeout: Duration) {
         let doublings = self.doublings.load(Ordering::Relaxed);
         if took >= timeout {
@@ -288,7 +289,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         };
         Box::pin(async move {
             if peer.is_suspended() {
-                // openraft backs off before retrying only if the request has been consumed.
+                // Take a request before failing, because openraft backs off only if its request has been consumed.
                 let request = input.next().await;
                 // Send a notice in place of every heartbeat, because the replica forgets its suspension on restart.
                 if let (Role::Heartbeat, Some(request)) = (self.role, request) {
@@ -298,7 +299,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
             }
             let stream = match self.role {
                 Role::Heartbeat => {
-                    // The replicas that serve the commits also confirm the read barriers.
+                    // Delay the heartbeat while this replica's appends are deferred (`pacing.rs`). The replicas that
+                    // form the quorum for commits also confirm the read barriers.
                     peer.pace.deferral_ended().await;
                     Pipeline::heartbeat(
                         self.link.clone(),
@@ -374,7 +376,8 @@ impl Client {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
-        // A candidate votes for itself, so the tombstone applies to its own log as well.
+        // A candidate votes for itself, so it must not campaign without entries that it once acknowledged
+        // (`tombstone.rs`).
         if tombstone::forbids(&self.link.log, self.link.shared.group, rpc.last_log_id) {
             let error = "this replica is missing entries that it once acknowledged, so it does not campaign";
             return Err(RPCError::Unreachable(Unreachable::from_string(error)));
@@ -396,6 +399,7 @@ impl Client {
         }
         let term = rpc.vote.leader_id.term;
         let cold_start = &self.link.cold_start;
+        // A replica is *cold* until it has had a leader. These are the three rules of `cold_start.rs`.
         let is_cold_grant = kind == Kind::PreVote && response.granted && response.is_cold;
         if is_cold_grant
             && (cold_start.awaits_first_group()
@@ -406,7 +410,8 @@ impl Client {
             )));
         }
         if is_cold_grant && cold_start.must_skip(term, self.to, self.link.voters().len()) {
-            // openraft adopts the vote in a rejection, and campaigns again.
+            // Skip terms by pretending that the voter rejected the request with a much higher term. openraft adopts
+            // that term, and campaigns again.
             let leader_id = LeaderId {
                 term: term + SKIPPED_TERMS,
                 node_id: self.to,
@@ -427,7 +432,8 @@ impl Client {
         ))
     }
 
-    /// Sends a `pre_vote` to the remaining voters. Returns whether a cold one has a log that ends after `last`.
+    /// Sends `pre_vote` to the voters other than this client's. Returns whether a cold voter has a log that ends after
+    /// `last`.
     async fn finds_longer_log(&self, pre_vote: &Bytes, last: Option<LogId>) -> bool {
         let link = &self.link;
         let others = link

@@ -4,7 +4,7 @@
 //! A commit needs only a quorum. A replica whose acknowledgement arrives after the commit did not contribute to it, and
 //! is *deferred*: for [`RaftConfig::deferral_delay`] it is sent nothing, and then it gets all new entries in one
 //! request, which costs it one sync. That request races with the other replicas, so the fastest replicas end up forming
-//! the quorum. An idle group has no deferred replica.
+//! the quorum. An idle group has no deferred replica. The *prompt group* is exempt, because its followers serve reads.
 //!
 //! The other replicas learn of commits once per [`RaftConfig::commit_delay`], so they apply many entries in one write.
 //!
@@ -43,7 +43,8 @@ const PROMPT_COMMIT_DELAY: Duration = Duration::from_millis(2);
 const DEFERRAL_REQUEST_BYTES: usize = 256 << 10;
 /// The commit index is announced after this many bytes at the latest, which keeps a replica's writes short.
 const UNANNOUNCED_BYTES_MAX: usize = 128 << 10;
-/// A replica has stalled if its response to a small request takes this long, on a LAN.
+/// A replica has stalled if its response to a small request takes this long, on a LAN. This is unrelated to the much
+/// longer stalls of `stalls.rs`.
 const STALL_TIME: Duration = Duration::from_millis(20);
 /// For how long the commits do not rely on a replica that has stalled.
 const STALL_MEMORY: Duration = Duration::from_secs(2);
@@ -71,20 +72,20 @@ pub(crate) struct Pacer {
     announce_delay: Duration,
     /// The end of the deferral, if the replica is deferred.
     deferral: Option<Pin<Box<Sleep>>>,
-    /// The last commit index that was sent in full.
+    /// The last commit index that was sent without being understated.
     announced: Option<LogId>,
     announce_at: Instant,
     unannounced_bytes: usize,
 }
 
 impl Pace {
-    /// Has everything that is delayed for the replica sent now.
+    /// Makes the replication task send everything that is delayed for the replica now.
     pub fn hurry(&self) {
         self.hurried.store(true, Ordering::Release);
         self.waker.wake();
     }
 
-    /// Waits for the end of the current deferral, if there is one. The next may already have begun on return.
+    /// Waits for the end of the current deferral, if there is one. The next deferral may already have begun on return.
     pub async fn deferral_ended(&self) {
         let mut deferred = self.deferred.subscribe();
         if *deferred.borrow_and_update() {
@@ -106,7 +107,7 @@ impl LastStall {
         }
     }
 
-    /// Returns whether `replica` must be ready to serve the commits, because another one has recently stalled.
+    /// Returns whether `replica` must not be deferred, because another replica has recently stalled.
     pub fn needs_cover_from(&self, replica: NodeId) -> bool {
         self.0
             .lock()
@@ -165,8 +166,8 @@ impl Pacer {
         self.empty_request_delay
     }
 
-    /// Notes that the replica acknowledged a request of `bytes` with entries. `is_needed` says whether the last of
-    /// them was still uncommitted, or the replica covers for one that stalls.
+    /// Notes that the replica acknowledged a request of `bytes` with entries. `is_needed` says whether the last of them
+    /// was still uncommitted, or whether the replica must not be deferred because another replica has stalled.
     pub fn acknowledged(&mut self, bytes: usize, is_needed: bool) {
         if is_needed {
             self.end_deferral();

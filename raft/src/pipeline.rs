@@ -1,6 +1,8 @@
 //! Pipelines append requests to one replica: several are in flight, and responses are processed in order. `network.rs`
 //! creates a pipeline for each stream of requests that openraft opens.
 //!
+//! A *deferred* replica is one that the last commit did not need, and that is briefly sent nothing.
+//!
 //! # Contract
 //! - Requests are sent when `pacing.rs` allows it. While a replica is deferred, the pipeline takes no request from
 //!   openraft, so openraft collects all new entries in the next request.
@@ -29,7 +31,7 @@ use crate::pacing::Pacer;
 use crate::transport::{Lane, TransportError};
 use crate::types::{LogId, TypeConfig};
 
-/// A smaller append says little about the speed of its link.
+/// Only appends of at least this size adjust the timeout, because a smaller one says little about the link's speed.
 const LARGE_BYTES: usize = 64 << 10;
 
 type Request = AppendEntriesRequest<TypeConfig>;
@@ -133,7 +135,8 @@ where
             .delay_timer
             .as_mut()
             .is_none_or(|timer| timer.as_mut().poll(cx).is_ready());
-        // The end of a deferral is likely to bring entries, which make the delayed request unnecessary.
+        // Keep the delayed request while the replica is deferred. The end of the deferral is likely to bring entries,
+        // which make that request unnecessary.
         if ((due && !self.pacer.is_deferred()) || is_hurried || self.input_ended)
             && let Some(request) = self.delayed.take()
         {
@@ -149,7 +152,8 @@ where
     }
 
     fn take_request(&mut self, request: Request) {
-        // While an entry is uncommitted, its commit may need the response to this request.
+        // Delay an empty request only if all earlier entries are committed. Otherwise a commit may need the response to
+        // this request.
         let is_notification = request.entries.is_empty() && request.leader_commit >= request.prev_log_id;
         if is_notification && !self.pacer.empty_request_delay().is_zero() {
             return self.delay_request(request);
@@ -238,7 +242,8 @@ where
         let result = append_result(self.to, &response, sent.previous, sent.last)?;
         match &result {
             Ok(matched) => self.peer.acknowledge(*matched),
-            // A heartbeat always follows an acknowledged entry.
+            // A conflict at an acknowledged entry means that the replica has lost it. The previous entry of a
+            // heartbeat, which uses the control lane, is always an acknowledged one.
             Err(AppendError::Conflict { log_id: at, .. })
                 if sent.previous_acknowledged || self.lane == Lane::Control =>
             {

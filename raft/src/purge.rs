@@ -115,7 +115,8 @@ impl Purger {
             true => group.applied(),
             false => group.inner.shared.persisted()?.last_log_id.map_or(0, |id| id.index),
         };
-        // The rows of an empty replica are ahead of it from its split until it is reopened.
+        // A split can write the child's rows while the child is open as an empty replica, which has applied nothing.
+        // Until that replica is reopened, the store is ahead of it, so never purge past its applied index.
         let durable = durable.min(group.applied());
         let watermarks = self.watermarks.entry(group.id()).or_default();
         let now = FlushWatermark {
@@ -144,7 +145,8 @@ impl Purger {
     }
 }
 
-/// Returns `config` with limits that keep the logs of this many `groups` within about half of the `free` bytes.
+/// Returns `config` with limits that keep the logs of this many `groups` within about half of the `free` bytes: an
+/// eighth for unflushed entries, an eighth for recent entries, and a quarter for the entries that slow replicas need.
 pub(crate) fn limited_by_disk(config: &RaftConfig, free: u64, groups: usize) -> RaftConfig {
     let share = (free / 8).max(1 << 20);
     let each = share / groups.max(1) as u64;
@@ -157,7 +159,8 @@ pub(crate) fn limited_by_disk(config: &RaftConfig, free: u64, groups: usize) -> 
 }
 
 impl Room {
-    /// Returns the room of each of the `open` groups, for a store of `stored` bytes on a disk with `free` bytes.
+    /// Returns how much log each of the `open` groups may keep for absent replicas, for a store of `stored` bytes on a
+    /// disk with `free` bytes.
     pub fn of(open: &[Group], stored: u64, free: u64, config: &RaftConfig) -> Vec<Self> {
         let slots = |group: &Group| {
             let extent = group
@@ -168,6 +171,7 @@ impl Room {
             u64::from(extent.end_slot.saturating_sub(extent.first_slot))
         };
         let all_slots = open.iter().map(slots).sum::<u64>().max(1);
+        // The entries for absent replicas may use a quarter of the free space, but are always allowed 2 MiB.
         let disk = (free / 4).max(2 << 20).min(config.keep_log_total_bytes) / open.len().max(1) as u64;
         let disk = if planted!(KeptLogIgnoresDisk) { u64::MAX } else { disk };
         open.iter()
@@ -222,12 +226,15 @@ fn needed_by_replicas(group: &Group, purged: u64, config: &RaftConfig, room: Roo
     let shared = &group.inner.shared;
     let log = &group.inner.log;
     let fits = |index: u64, bytes: u64| index >= purged && log.bytes_after(group.id(), index) <= bytes;
-    // This also stands for a replica that a new leader has not reached yet.
-    let earlier = shared.needed_after().max(purged);
+    // The index that was last reported as needed. A new leader assumes it for each replica whose position it does not
+    // know yet.
+    let last_needed = shared.needed_after().max(purged);
     let metrics = group.inner.core.data_metrics();
     let metrics = metrics.borrow_watched();
     let Some((replicas, acks)) = metrics.replication.as_ref().zip(metrics.heartbeat.as_ref()) else {
-        // A group sleeps only if all of its replicas have caught up, and then its leader sends no index.
+        // This node is not the leader, so it uses the index that the leader sent. An idle group replaces its heartbeats
+        // with pulses, which do not carry that index (`sleep.rs`). It does so only when all replicas have caught up, so
+        // a recent pulse means that no replica needs older entries.
         if group.inner.leader_contact.pulse.is_within(2 * config.pulse_interval()) {
             shared.set_needed_after(group.applied());
         }
@@ -250,10 +257,11 @@ fn needed_by_replicas(group: &Group, purged: u64, config: &RaftConfig, room: Roo
             .is_some_and(|at| at.elapsed() < LIVENESS_TIMEOUT)
     };
     let needs = replicas.iter().filter_map(|(node, matched)| {
-        let index = matched.map_or(earlier, |id| id.index);
+        let index = matched.map_or(last_needed, |id| id.index);
         let if_absent = if planted!(AbsentReplicaForgotten) { 0 } else { if_absent };
         fits(index, if is_live(node) { if_live } else { if_absent }).then_some(index)
     });
+    // A snapshot that is being sent needs the entries that follow it, too.
     let needed = needs.chain(shared.kept_after()).min().unwrap_or(u64::MAX);
     shared.set_needed_after(needed.min(group.applied()));
     needed

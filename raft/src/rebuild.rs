@@ -1,6 +1,8 @@
 //! Fills a new state store with the rows of a node's groups, while none of them is open. The node's self-repair uses it
 //! to replace a corrupt store.
 //!
+//! A split raises the generation of both the parent and the child.
+//!
 //! # Contract
 //! - A group's rows come from the node's previous store or from any other replica; no leader is needed. They are
 //!   accepted only if they are at or after the point to which the local log is purged, so the log supplies the rest.
@@ -8,8 +10,8 @@
 //! - A vote is never lowered. It is raised to the vote of the replica that sent the rows, so that this node rejects a
 //!   deposed leader whose entries contradict the new rows. The vote is durable before the rows are.
 //! - One source may have applied a split that another has not. The parent's rows from before the split include the
-//!   child's slots, so they are refused if the child is already installed. If the child arrives later, they are
-//!   discarded, and the parent must be fetched again.
+//!   child's slots, so they are refused if the child is already installed. If the child arrives later, the parent's
+//!   rows are discarded, and the parent must be fetched again.
 //! - If this node has applied a split that the other replicas have lost, the rebuild cannot finish, because the local
 //!   log has entries of a child that exists nowhere else. [`Rebuild::lost_split`] reports this.
 //! - Each group is installed atomically and durably, so a rebuild that starts again keeps the groups that are complete.
@@ -170,8 +172,8 @@ impl Rebuild {
         })
     }
 
-    /// Handles a request that `from` sent with [`crate::Transport::call`], and returns the encoded response. To Raft,
-    /// this node has no replicas.
+    /// Handles a request that `from` sent with [`crate::Transport::call`], and returns the encoded response. Only
+    /// snapshot transfers are served. Any other request is told that this node has no replica of the group.
     pub fn handle(&self, from: NodeId, request: Bytes) -> BoxFuture<'static, Bytes> {
         let this = self.clone();
         async move { this.serve(from, request).await.unwrap_or_else(frame::error_response) }.boxed()
@@ -300,7 +302,8 @@ impl Rebuild {
         }
         let store = env.state.clone();
         let ingest = move || {
-            // Own all of the snapshot, because dropping it deletes its files.
+            // Move the whole snapshot into the closure, and not only its list of files, because dropping the snapshot
+            // deletes its files.
             let snapshot = snapshot;
             store.ingest(&snapshot.files, &Batch::default())
         };
@@ -317,8 +320,8 @@ impl Rebuild {
         Ok(())
     }
 
-    /// Returns whether a snapshot is newer than the group's previous rows, and yet of a lower generation. That of a
-    /// source that only lags is older.
+    /// Returns whether the source has continued without a split that this node applied. Its snapshot then has a later
+    /// log id than the group's previous rows, but a lower generation. A source that merely lags has an earlier log id.
     fn has_lost_split(&self, group: GroupId, open: &SnapshotOpen) -> bool {
         let offered = open
             .state
@@ -332,11 +335,11 @@ impl Rebuild {
         offered.log_id > own.log_id && generations.is_some_and(|(offered, own)| offered.generation < own.generation)
     }
 
-    /// Deletes the rows of the group that has the slots of `extent` from before a split, if there is one.
+    /// Deletes the rows of an installed group that still has some slots of `extent`, because its rows predate a split.
     async fn discard_ancestor(&self, extent: Option<Extent>) -> Result<(), Error> {
         let inner = self.inner.clone();
         let extent = extent.unwrap_or_default();
-        // The closure does all of it, because it keeps running if this future is dropped.
+        // The closure also updates the in-memory state, because it keeps running if this future is dropped.
         let discard = move || {
             let mut installed = inner.installed.lock();
             let is_ancestor = |held: &Extent| overlap(held, &extent) && held.generation < extent.generation;
@@ -368,7 +371,8 @@ impl Rebuild {
         wait_for(|done| log.save_vote(group, Bytes::from(types::vote_to(&vote).encode_to_vec()), done)).await
     }
 
-    /// Returns the lowest applied index from which the local log can continue. An empty replica is at 0.
+    /// Returns the lowest applied index from which the local log can continue. It is at least 1, because index 0 is
+    /// that of a replica that has no rows yet.
     fn index_min(&self, group: GroupId) -> u64 {
         self.inner.env.log.state(group).purged.map_or(0, |id| id.index).max(1)
     }

@@ -1,4 +1,7 @@
 //! Decides what a committed entry does. The state machine and offline replays, such as a restore, share this code.
+//!
+//! A group's *cursor* is the position of its last applied batch, which the next batch must directly follow
+//! (`cursor.rs`). A split divides the extent into two *halves*: the parent's and the child's.
 
 use bristlecone_raft_proto::record;
 use bristlecone_storage::state::{Batch, KeyRange, Malformed};
@@ -55,7 +58,8 @@ impl Replay {
     }
 
     /// Applies the next entry, an encoded `raft.v1.Entry`, and returns its mutations. They are empty if the entry is
-    /// blank, changes the membership, begins an epoch, or is rejected. Those of a split may write to both halves.
+    /// blank, changes the membership, begins an epoch, or is rejected. The mutations of a split may write to both
+    /// halves.
     ///
     /// # Errors
     /// See [`ReplayError`].
@@ -129,7 +133,7 @@ pub(crate) enum Unreadable {
     Envelope(#[from] EntryError),
     #[error(transparent)]
     Level(#[from] UnsupportedLevel),
-    #[error("{0}; a newer version may have written it")]
+    #[error("{0}; a newer version of Bristlecone may have written this entry. If so, use that version")]
     Mutations(#[from] Malformed),
 }
 

@@ -1,13 +1,15 @@
 //! Measures the round-trip time to other nodes, and says how much longer each timeout must be in a cluster that spans
 //! regions. The peer transport records the samples.
 //!
+//! A group that sends heartbeats is *awake*.
+//!
 //! # Contract
 //! Every timeout for another node has a value that suits a LAN. The code that uses it adds an *allowance* of a few
 //! round trips. [`RoundTrip::allowance`] lists all allowances. Safety does not depend on any of them.
 //!
 //! The round trip to a peer is the fastest response to a heartbeat, pulse or vote in the last 15 to 30 seconds. Load
-//! and jitter only add to a sample, so the minimum measures the distance, and the allowances cover the rest. It counts
-//! as zero below 5 ms, and as 250 ms at most.
+//! and jitter only add to a sample, so the minimum measures the distance, and the allowances cover the rest. The round
+//! trip counts as zero below 5 ms, and as 250 ms at most.
 //!
 //! The heartbeat interval and the lease do not grow. Distance delays all heartbeats alike, and with a round trip of up
 //! to 250 ms, each heartbeat is acknowledged before the lease from the previous heartbeat expires.
@@ -21,7 +23,7 @@ const LAN_MAX: Duration = Duration::from_millis(5);
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(250);
 /// A sample counts for one to two of these periods.
 const PERIOD: Duration = Duration::from_secs(15);
-/// A snapshot has one more chunk in flight for each such part of the round trip.
+/// A snapshot has one more chunk in flight for each multiple of this time in the round trip.
 const TIME_PER_CHUNK: Duration = Duration::from_millis(10);
 const CHUNKS_MAX: usize = 8;
 
@@ -34,9 +36,9 @@ pub struct RoundTrip(Duration);
 pub enum Wait {
     /// The time after which a follower's response counts as a stall.
     Stall,
-    /// The least silence of an awake leader that leads to an election.
+    /// How long a follower must hear nothing from an awake leader before it starts an election.
     Election,
-    /// The silence after which a peer is presumed down.
+    /// How long a peer may send nothing before it is presumed down.
     Silence,
     /// How long a call waits for its shard to get a leader.
     Leaderless,
@@ -75,14 +77,17 @@ impl RoundTrip {
             Wait::Stall => self.0 * 2,
             // TCP takes a round trip longer to retransmit, and may have to do so twice.
             Wait::Election | Wait::Silence => self.0 * 2,
-            // The longer silence, a pre-vote, a vote, and the first two commits.
+            // Two round trips for the allowance of `Election`, and one each for the pre-vote, the vote, and the new
+            // leader's first two commits.
             Wait::Leaderless => self.0 * 6,
             // Asking the leaders beforehand may take half of the limit, including jitter.
             Wait::BackupPause => self.0 * 4,
-            // The commit itself uses up one round trip. The sum stays within Raft's lease.
+            // The commit itself uses up one round trip. The limit keeps the extended soft start lease within Raft's
+            // lease.
             Wait::SoftStartLease => self.0.min(Duration::from_millis(200)),
             // The task and its completion may each pass through two other nodes.
             Wait::SoftStartPersistence => self.0 * 2,
+            // A heartbeat travels only one way.
             Wait::Heartbeat => self.0 / 2,
         }
     }

@@ -1,4 +1,5 @@
-//! Hashes a replica's rows as they are directly after one log entry, so that replicas can be compared.
+//! Hashes a replica's rows as they are directly after one log entry, so that the diagnostics can compare replicas. The
+//! rows are read from a *view*, which is a point-in-time snapshot of the state store.
 //!
 //! # Contract
 //! - Nothing is proposed, so an idle group stays idle. The caller names an index that the replica is at or is about to
@@ -6,7 +7,7 @@
 //!   read on a blocking thread.
 //! - The index is read back from the same view as the rows. A replica that has passed the entry, or skips it by
 //!   installing a snapshot, therefore yields no digest, and never a wrong one.
-//! - Only the logical rows count: merge operands, tombstones and the layout of files do not.
+//! - Only the logical rows count, and not how RocksDB stores them: merge operands, tombstones and the layout of files.
 
 use std::fmt;
 use std::ops::ControlFlow;
@@ -30,7 +31,7 @@ use crate::{GroupId, NodeId};
 /// Maximum number of hashes that wait for their entry in one group.
 const WAITING_MAX: usize = 8;
 
-/// A summary of consecutive rows. It is equal on all sound replicas.
+/// A summary of consecutive rows. It is equal on all uncorrupted replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RowDigest {
     /// The hash of the keys and values, and of the entries that were applied.

@@ -1,6 +1,8 @@
 //! The state that the log store, the state machine and the network of one group share. Most of it is the *applied
 //! state*: the last applied log id, the membership, the cursor and the group's slots. This module also reads and
 //! encodes the two rows in which the applied state is stored.
+//!
+//! The *cursor* is the position of the last applied batch (`cursor.rs`).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -42,7 +44,8 @@ pub(crate) struct Shared {
     pub group: GroupId,
     pub store: Arc<dyn StateStore>,
     pub observer: Arc<dyn Observer>,
-    /// Why the state machine failed. openraft's own error has no kind, and may only say that the state machine is gone.
+    /// Why the state machine failed. openraft's own error does not show whether the disk is full, and may only say that
+    /// the state machine is gone.
     pub failure: OnceLock<FatalError>,
     pub hashes: PendingHashes,
     pub meters: Meters,
@@ -216,8 +219,8 @@ impl Shared {
         self.is_removed.store(true, Ordering::SeqCst);
     }
 
-    /// Fails if the replica is being removed, or has lost some of `extent` to a child, which may be removed too. The
-    /// rows of `extent` that were read before a successful call are complete.
+    /// Fails if the replica is being removed, or if a split has given some of `extent` to a child, whose replica may be
+    /// removed too. The rows of `extent` that were read before a successful call are complete.
     pub fn require_holds(&self, extent: Option<record::Extent>) -> Result<(), Error> {
         if extent.is_some() && self.with_applied(|applied| applied.extent) != extent {
             return Err(Error::Busy("the group was split during the export".to_string()));

@@ -10,14 +10,16 @@ use crate::error::Error;
 use crate::group::Group;
 
 impl Group {
-    /// Prevents the purging of entries after `index`, or with `None` allows it again. The caller limits their size.
+    /// Prevents the purging of entries after `index`, or with `None` allows it again. The caller must limit how much
+    /// log this keeps.
     pub fn keep_entries_after(&self, index: Option<u64>) {
         self.inner
             .kept_for_backup
             .store(index.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Keeps the whole log of a split's child if a backup follows `parent`, until the backup has noticed the child.
+    /// Keeps the whole log of a split's child if a backup is keeping the entries of `parent`, until the backup has
+    /// noticed the child.
     pub(crate) fn inherit_retention(&self, parent: &Self) {
         if parent.inner.kept_for_backup.load(Ordering::Relaxed) != u64::MAX {
             self.keep_entries_after(Some(0));

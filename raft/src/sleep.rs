@@ -1,8 +1,10 @@
 //! Lets idle groups *sleep*, so that they cost almost no messages or CPU time. The leader of a sleeping group sends no
 //! heartbeats. Instead, the ticker in `heartbeat.rs` lists the group in a periodic message called a *pulse*.
 //!
-//! A node sends a peer one pulse for all the sleeping groups that they share. It names each group's last entry. The
-//! peer confirms a group if it follows that leader and has applied that entry. Neither node involves openraft.
+//! The *lease* here is Raft's leader lease. A group that sends heartbeats is *awake*.
+//!
+//! A node sends a peer one pulse for all the sleeping groups that they share. The pulse names each group's last entry.
+//! The peer confirms a group if it follows that leader and has applied that entry. Neither node involves openraft.
 //!
 //! # Contract
 //! - A group falls asleep once it has been idle for [`crate::RaftConfig::sleep_after`], if every member has all entries
@@ -36,7 +38,8 @@ use crate::heartbeat::Ticker;
 use crate::transport::Lane;
 use crate::types::{self, LogId};
 
-/// In one of this many rounds, a node also sends a pulse to each of its leaders, to measure the round trip.
+/// In one of this many rounds, a node also sends a pulse, if necessary an empty one, to the leaders of the groups that
+/// it follows, to measure the round trip.
 const ROUNDS_PER_MEASUREMENT: u64 = 10;
 
 /// A leader's record of its group's activity.
@@ -195,7 +198,7 @@ impl Group {
     /// Sends heartbeats if the lease has expired, and waits for a quorum to respond, but not beyond `until`.
     pub(crate) async fn renew_lease(&self, until: Instant) {
         let wait = until.saturating_duration_since(Instant::now());
-        // The caller's next request fails if this one does.
+        // Ignore a timeout: without a lease, the caller's next request fails and reports the problem.
         drop(
             self.inner
                 .core
@@ -214,7 +217,8 @@ impl Group {
         }
         let confirms = |node: &&NodeId| **node == self.inner.me || self.inner.sleep.is_confirmed_by(**node, within);
         let voters: Vec<NodeId> = self.latest_membership().membership().voter_ids().collect();
-        // A single voter needs no pulse for its quorum, and has openraft's lease for ever.
+        // A group with a single voter is left to openraft: it needs no pulse for its quorum, and its lease never
+        // expires.
         voters.len() > 1 && voters.iter().filter(confirms).count() > voters.len() / 2
     }
 
@@ -222,7 +226,7 @@ impl Group {
     fn sleep_if_idle(&self) -> Option<LogId> {
         let last = self.inner.core.data_metrics().borrow_watched().last_log;
         // A leader that has begun a transfer sends no more heartbeats, and must not send pulses either. After two
-        // leases, it has no recent response.
+        // leases without heartbeats, such a leader has no recent response, so `is_settled` keeps its group awake.
         let idle_min = self.inner.config.sleep_after.max(self.inner.config.lease() * 2);
         let mut state = self.inner.sleep.state.lock();
         if std::mem::replace(&mut state.last_entry, last) != last {
@@ -235,7 +239,7 @@ impl Group {
         if state.is_asleep { last } else { None }
     }
 
-    /// Returns whether this node leads as a voter, and every member has the entry `last` and responds.
+    /// Returns whether this node is the leader and a voter, and every member has the entry `last` and responds.
     fn is_settled(&self, last: LogId) -> bool {
         let is_voter = self
             .latest_membership()
@@ -265,7 +269,7 @@ impl Group {
         let is_current = leadership.leader == Some(from)
             && leadership.term == last.leader_id.term
             && self.inner.shared.with_applied(|applied| applied.log_id) == Some(last)
-            // After a restart, openraft checks the log first.
+            // After a restart, a real heartbeat must arrive first, so that openraft compares the log with the leader's.
             && contact.append.has_happened()
             && !self.is_suspended()
             && self.forked_at().is_none();

@@ -2,6 +2,9 @@
 //! received chunks, and `snapshot_send.rs` is the sending side. It also records which slots each group holds on this
 //! node, so that a snapshot never overwrites the rows of another group.
 //!
+//! A *view* is a point-in-time snapshot of the state store, and to *ingest* is to load snapshot files into the store
+//! atomically. An *empty replica* is one that waits for its first snapshot.
+//!
 //! # Contract
 //! A snapshot is a set of files with the rows of the group's slots and the group's own rows. It is exported from one
 //! consistent view of the store, so its rows match its applied log id. Each snapshot has its own subdirectory in the
@@ -46,7 +49,7 @@ use crate::types::{self, SnapshotMeta, Vote};
 const FILES_MAX: usize = 4096;
 /// An incoming transfer that has been idle for this long may be evicted by another one.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A disk's reserve: this many bytes, or 5% of the disk if that is less.
+/// The free space that a disk should keep, called its *reserve*: this many bytes, or 5% of the disk if that is less.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// An export stops if less than this is free, or less than a quarter of a small disk's reserve.
 const EXPORT_FREE_BYTES_MIN: u64 = 8 << 20;
@@ -239,7 +242,8 @@ impl Snapshots {
     }
 
     /// Returns how many bytes an export may write now. It may use the reserve, because moving a replica away is what
-    /// frees a full disk. It leaves most of the space to the log, whose failure would stop this node.
+    /// frees a full disk. It may take a quarter of the free space, which leaves most of it to the log, whose failure
+    /// would stop this node.
     pub fn room_to_export(&self, group: GroupId) -> Result<u64, Error> {
         let space = self.vfs.space(&self.staging).map_err(staging_error)?;
         let needed = match planted!(ExportNeedsReserve) {
@@ -315,8 +319,9 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Fails if a snapshot clearly does not fit, so that it does not fill the disk again and again. Its size may be
-    /// half of the estimate, which includes the sender's garbage.
+    /// Fails if a snapshot clearly does not fit, so that it does not fill the disk again and again. The estimate
+    /// includes deleted rows that the sender has not compacted away, so only half of it is required, and half of the
+    /// reserve.
     fn require_room_to_receive(&self, estimated_bytes: u64) -> Result<(), String> {
         if estimated_bytes == 0 {
             return Ok(());
@@ -341,7 +346,8 @@ impl Snapshots {
             chunk.offset,
         );
         let writing = Arc::clone(&find(&mut self.incoming.lock(), group, chunk.transfer)?.writing);
-        // A task that has used up its budget would yield before it has joined the queue.
+        // Opt out of Tokio's cooperative scheduling. It could make this task yield before it has joined the lock's
+        // queue, so a later chunk could overtake this one.
         let _writing = tokio::task::unconstrained(writing.lock()).await;
         let accepted = find(&mut self.incoming.lock(), group, chunk.transfer)?.accept(at, &chunk, &bytes)?;
         let Some((file, crc)) = accepted else { return Ok(()) };
@@ -358,7 +364,8 @@ impl Snapshots {
             incoming.remove(&group);
             return Err(error.to_string());
         }
-        // If the write was slow, a repetition of the chunk may have overtaken it. Both write the same bytes.
+        // If the write was slow, a repetition of the chunk may have overtaken it. Both write the same bytes, so only
+        // the first to finish advances the position.
         if transfer.at == at {
             transfer.at.1 = end;
             transfer.crc = crc;
@@ -465,7 +472,8 @@ impl Snapshots {
         self.extents.lock().remove(&group);
     }
 
-    /// Returns a random transfer id. It is never 0, which is the id of a reservation.
+    /// Returns a random transfer id. It is never 0, which marks an open request that only reserves capacity at the
+    /// receiver.
     pub fn new_transfer_id(&self) -> u64 {
         // 64 of the 128 random bits are enough.
         (self.entropy.next() as u64).max(1)
@@ -499,7 +507,7 @@ impl Snapshots {
 pub(crate) fn snapshot_ranges(group: GroupId, applied: &AppliedState) -> Vec<KeyRange> {
     let rows = applied.extent.map(|extent| {
         // The planted bug exports only half of the slots. Round up, so that the first slot is always included. Without
-        // it, the cluster could not bootstrap.
+        // that slot, the cluster could not bootstrap.
         let half = (extent.first_slot + extent.end_slot).div_ceil(2);
         let short = record::Extent {
             end_slot: half,
@@ -592,7 +600,7 @@ impl Incoming {
         let end = chunk.offset + bytes.len() as u64;
         let crc = crc32c::crc32c_append(self.crc, bytes);
         if end > file.bytes {
-            return Err("a file is longer than announced".to_string());
+            return Err("a snapshot file is longer than its sender announced".to_string());
         }
         // Reject a corrupt file now. Otherwise installing it would fail and stop this node, even though the fault lies
         // with the sender.

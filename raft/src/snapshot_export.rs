@@ -1,5 +1,8 @@
 //! Exports a snapshot one file at a time for `snapshot_send.rs`, so that the sender needs disk space for only one file.
 //!
+//! A *view* is a point-in-time snapshot of the state store. The *applied state* is the group's applied log id,
+//! membership and slots.
+//!
 //! # Contract
 //! - All files and the applied state come from one view of the store, which stays open until the export is dropped.
 //!   They are therefore the rows at one log id, however long the transfer takes.
@@ -23,8 +26,9 @@ use crate::runtime::suspend_once;
 use crate::shared::{AppliedState, Shared};
 use crate::snapshot::{Snapshots, snapshot_ranges};
 
-/// A file is this many times smaller than all earlier ones together, within the limits. Installing a snapshot blocks
-/// the receiver's writes for each file, so a large snapshot needs large files.
+/// A file's size is the total size of the earlier files divided by this, but at least the configured minimum and at
+/// most [`FILE_BYTES_MAX`]. Installing a snapshot blocks the receiver's writes for each file, so a large snapshot needs
+/// large files.
 const GROWTH_DIVISOR: u64 = 32;
 const FILE_BYTES_MAX: u64 = 256 << 20;
 

@@ -3,7 +3,8 @@
 //!
 //! # Contract
 //! - The snapshot is *streamed*: each file is exported when the previous one has been sent (`snapshot_export.rs`).
-//! - A distant receiver gets several chunks per round trip (`round_trip.rs`), so either side holds at most eight.
+//! - A distant receiver gets several chunks per round trip (`round_trip.rs`), so either side holds at most eight chunks
+//!   in memory.
 //! - The transfer is throttled (`snapshot_throttle.rs`).
 //! - A request without a response is repeated, so the transfer resumes where a network failure interrupted it. The
 //!   receiver ignores a request that it has already processed.
@@ -39,8 +40,8 @@ use crate::types::{self, Vote};
 const INSTALL_BYTES_PER_SECOND: u64 = 8 << 20;
 /// How often the sender repeats its open request while it exports. The receiver may evict an idle transfer.
 const RENEW_INTERVAL: Duration = Duration::from_secs(20);
-/// How long a snapshot waits for other transfers to end. Its group's log cannot be purged meanwhile, whereas the next
-/// attempt begins at a later entry.
+/// How long a snapshot waits for other transfers to end. The group's log cannot be purged during the wait, so it is
+/// better to give up and let the next attempt begin at a later entry.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Repeats a request that got no response, until the receiver may have evicted the transfer.
 const REQUEST_RETRY: RetryPolicy =
@@ -85,7 +86,8 @@ pub(crate) async fn serve_fetch(link: &Link, log: &Log, to: NodeId, fetch: Snaps
         .acquire()
         .await
         .map_err(|_| "the node is stopping")?;
-    // If this replica leads, the receiver can then catch up without a second snapshot.
+    // Keep the entries that follow the snapshot. If this replica leads, the receiver can then catch up without a second
+    // snapshot.
     let _kept = shared.keep_log_after(applied);
     let mut transfer = Transfer::new(link, to, fetch.transfer);
     let export = Export::open(link).await.map_err(|error| error.to_string())?;
@@ -108,8 +110,8 @@ async fn try_send(link: &Link, to: NodeId, vote: Vote) -> Result<Vote, Error> {
         return Err(Error::Busy("other snapshots are being sent".to_string()));
     };
     let group = link.shared.group;
-    // Reserve capacity at the receiver first, so that the export is not wasted. Try only once: a receiver that is down
-    // must not occupy the permit.
+    // Reserve capacity at the receiver first, with transfer id 0, so that the export is not wasted. Try only once: a
+    // receiver that is down must not occupy the permit.
     let open = open_message(0, &vote, &link.shared.applied());
     let reservation = frame::request(Kind::SnapshotOpen, group, &open);
     let sized = SnapshotOpen {
@@ -231,12 +233,14 @@ impl<'l> Transfer<'l> {
         self.link.transport.round_trip(self.to).snapshot_window()
     }
 
-    /// Sends chunks all at once, and returns how long that took. From the first that gets no response, they are sent
-    /// again one at a time, because the receiver rejects those that follow a lost one.
+    /// Sends the chunks without waiting between them, and returns how long that took. If a chunk gets no response, it
+    /// and all later chunks are sent again one at a time, because the receiver rejects the chunks that follow a lost
+    /// chunk.
     async fn send_chunks(&self, requests: Vec<Bytes>) -> Result<Duration, Error> {
         let began = Instant::now();
         let wait = self.link.config.snapshot_chunk_timeout;
         let mut responses = Vec::new();
+        // Each chunk waits behind the earlier ones, so its timeout grows with its place in the queue.
         for (request, place) in requests.iter().zip(1_u32..) {
             responses.push(
                 self.link
@@ -252,7 +256,7 @@ impl<'l> Transfer<'l> {
             accepted(self.to, Ok(response))?;
             acknowledged += 1;
         }
-        // The wait for a lost response is no work that the throttle should make up for.
+        // The throttle pauses in proportion to the returned time, so leave out the wait for a lost response.
         let mut took = if acknowledged == requests.len() {
             began.elapsed()
         } else {

@@ -1,10 +1,11 @@
-//! Throttles a snapshot transfer while its group has other work.
+//! Throttles a snapshot transfer while its group has other work. `snapshot_send.rs` calls it after each *step*, which
+//! is the export of one file or the sending of a few chunks.
 //!
 //! # Contract
 //! - After each step, a transfer pauses in proportion to the step's duration, so that a node's transfers together work
 //!   for half of the time. This spares whichever of CPU, disk and network is scarce, with no rate to configure.
 //! - It pauses only if the group has appended entries since the previous step. So an idle group is copied at full
-//!   speed, and so is one that cannot commit without the receiver.
+//!   speed, and so is a group that cannot commit without the receiver.
 //! - The log is kept for as long as the transfer lasts. Once much of it has accumulated, the pauses end.
 
 use std::time::Duration;
@@ -73,6 +74,7 @@ impl<'l> Throttle<'l> {
 
 /// Returns the pause with which each of `transfers` works for an equal share of half of the time.
 fn pause_after(took: Duration, transfers: usize) -> Duration {
+    // With this factor, each of n transfers works for 1 / 2n of the time, so together they work for half of it.
     let factor = u32::try_from((2 * transfers).saturating_sub(1)).unwrap_or(u32::MAX);
     took.saturating_mul(factor).min(PAUSE_MAX)
 }

@@ -2,6 +2,9 @@
 //! shard's actor proposes that entry with [`Group::split`]. Each replica applies it in `state_machine.rs`, and
 //! [`open_children`] then starts the child. A group's range of slots is called its *extent*.
 //!
+//! An extent's *generation* counts its changes. A group's *cursor* is the position of its last applied batch, or
+//! *decision* (`cursor.rs`). An *empty replica* is one that waits for its first snapshot.
+//!
 //! # Contract
 //! - A split moves no rows. One write stores the entry's mutations, both extents and the child's state.
 //! - The entry must pass the same checks as any other (`cursor.rs`), and ends the parent's epoch. Both halves get the
@@ -13,7 +16,7 @@
 //! - A slot never has two owners on a node. A child's snapshot is refused until the local parent has applied the split,
 //!   or has installed a later snapshot, whose ingest also deletes the rows of the slots that it lost. So the child is
 //!   absent or empty when its split is applied. An existing empty replica becomes the child, and keeps its vote and its
-//!   tombstone.
+//!   tombstone (`tombstone.rs`).
 //! - Like any proposal, a split waits while a backup has paused the group. If a restore point includes the split, the
 //!   parent has only its remaining slots there. So the point covers all slots only if the child was paused too.
 //!
@@ -96,7 +99,7 @@ impl Group {
 
             let applied = self.propose_as(Kind::Split(split), epoch, decision).await?;
 
-            // The child has no quorum until the followers learn of the commit.
+            // The child has no quorum until the followers learn of the commit, so tell them now.
             for node in self.members().into_keys() {
                 self.inner.link.hurry(node);
             }
@@ -232,7 +235,8 @@ async fn open_child(node: &Node, id: GroupId) -> Result<Group, Error> {
 /// Starts the child's first election as soon as a quorum would vote. After one lease, the usual timers take over.
 async fn campaign(child: Group) {
     let until = Instant::now() + child.inner.config.lease();
-    // The published term lags while the vote is being synced, and a pre-vote at that time would cause another election.
+    // Read the term from openraft's state, and not from its metrics. The metrics lag while the vote is being synced,
+    // and a pre-vote at that time would cause another election.
     while Instant::now() < until
         && let Ok(term) = child
             .inner

@@ -20,7 +20,7 @@ pub(crate) const STALL_MIN: Duration = Duration::from_secs(5);
 /// A leader's record of the replicas that are behind.
 #[derive(Debug, Default)]
 pub(crate) struct Stalls {
-    /// The position of each, and since when it has been seen there.
+    /// The position of each replica, and since when it has been seen there.
     behind: Mutex<BTreeMap<NodeId, (Position, Instant)>>,
 }
 

@@ -1,10 +1,13 @@
 //! Implements openraft's state machine for one group: applies entries, and builds and installs snapshots.
 //!
+//! The *cursor* is the position of the last applied batch, which the next batch must directly follow. The *observer* is
+//! the node's callback for applied entries.
+//!
 //! # Contract
 //! - Committed entries are written to the state store atomically with the group's `State` row (applied log id,
 //!   membership and cursor), so the rows always match the applied log id.
-//! - An entry that fails the checks in `cursor.rs`, or writes outside the group's slots (its *extent*), only advances
-//!   the applied log id and yields [`Outcome::Rejected`].
+//! - An entry that fails the checks in `cursor.rs`, or writes outside the group's extent, only advances the applied log
+//!   id and yields [`Outcome::Rejected`].
 //! - Several entries normally share one write. A split is always the last entry of its write, which also stores the
 //!   extents of both halves and the child's state (`split.rs`).
 //! - An `Err` means that storage failed, or that an entry is corrupt or not understood. openraft stops the group. Such
@@ -26,7 +29,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::RaftConfig;
-use crate::entry::{Entry, Payload};
+use crate::entry::{Entry, EntryError, Payload};
 use crate::replay::{Accepted, Unreadable, Writable, validate};
 use crate::shared::{AppliedState, Shared, group_rows};
 use crate::snapshot::{SnapshotData, Snapshots};
@@ -98,9 +101,17 @@ impl StateMachine {
     }
 
     fn unreadable(&self, log_id: &LogId, error: &Unreadable) -> io::Error {
+        let remedy = if matches!(error, Unreadable::Envelope(EntryError::Corrupt | EntryError::Malformed)) {
+            ". If the group's other replicas are healthy, replace this node (see docs/operate/cluster.md)"
+        } else {
+            ""
+        };
         io::Error::new(
             io::ErrorKind::InvalidData,
-            format!("entry {log_id} of group {}: {error}", self.shared.group),
+            format!(
+                "Raft log entry {log_id} of group {}: {error}{remedy}",
+                self.shared.group
+            ),
         )
     }
 

@@ -1,4 +1,5 @@
-//! The interface through which a group sends requests to its replicas on other nodes.
+//! The interface through which a group sends requests to its replicas on other nodes. The node's peer transport
+//! implements it.
 //!
 //! # Contract
 //! - Payloads are opaque to the transport; `frame.rs` defines their format. Each call delivers its payload at most
@@ -22,7 +23,8 @@ pub const PAYLOAD_MAX: usize = 64 << 20;
 /// The traffic class of a request. Lanes keep urgent frames from waiting behind large ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Votes, heartbeats and leadership transfers of a few hundred bytes at most, and pulses of 20 bytes per group.
+    /// Votes, heartbeats and leadership transfers of a few hundred bytes at most, and the pulses that replace the
+    /// heartbeats of idle groups, at 20 bytes per group.
     Control,
     /// Log entries of one group. Frames of one group stay in order; groups are independent.
     Append {
@@ -50,7 +52,7 @@ pub trait Transport: Debug + Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, TransportError>>;
 
-    /// Returns the distance to `to`, as measured on [`Lane::Control`]. The default is that of a LAN.
+    /// Returns the round-trip time to `to`, as measured on [`Lane::Control`]. The default is that of a LAN.
     fn round_trip(&self, _to: NodeId) -> RoundTrip {
         RoundTrip::default()
     }

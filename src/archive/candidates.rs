@@ -18,7 +18,8 @@ use super::{Archive, REQUESTS_MAX, Result, scope};
 const LIST_OBJECTS: usize = 500;
 /// Maximum stored bytes of the objects that are taken at once. A single larger object is taken alone.
 const TAKE_BYTES_MAX: u64 = 2 << 20;
-/// A query that names more workflows than this, or workflows with more runs, is answered by a scan instead.
+/// A query that names more workflows than this, or workflows with more than [`RUNS_MAX`] runs in all, is answered by a
+/// scan instead.
 const WORKFLOWS_MAX: usize = 16;
 const RUNS_MAX: usize = 10_000;
 
@@ -55,7 +56,7 @@ impl<'a> Candidates<'a> {
         Self::covering(archive, close_times_of_workflows(archive, condition).await?, wanted).await
     }
 
-    /// Starts a listing of the objects that overlap `wanted` and, if `close_times` is set, cover one of them.
+    /// Starts a listing of the objects that overlap `wanted` and, if `close_times` is set, cover one of those times.
     pub async fn covering(
         archive: &'a Archive,
         close_times: Option<BTreeSet<UnixNanos>>,
@@ -177,7 +178,7 @@ impl<'a> Candidates<'a> {
 
 impl Window {
     /// Returns the part of a period in which an object that overlaps `wanted` can have its newest record. That part
-    /// extends to the end of the last wanted minute.
+    /// extends to the end of the last wanted minute, because an object can hold the records of a whole minute.
     fn within(wanted: &RangeInclusive<UnixNanos>, start: UnixNanos, length: i64) -> Option<Self> {
         let oldest = start.max(*wanted.start());
         let newest = (start + length - 1).min(wanted.end() / MINUTE * MINUTE + MINUTE - 1);

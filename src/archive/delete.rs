@@ -1,6 +1,6 @@
 //! Deletes runs from an archive at an operator's request.
 //!
-//! A *records object* holds the visibility records of many runs, so it has to be rewritten without the deleted runs. A
+//! A records object holds the visibility records of many runs, so it has to be rewritten without the deleted runs. A
 //! *tombstone* is a small object that stops a cluster from archiving a deleted run again.
 //!
 //! # Contract
@@ -41,7 +41,7 @@ pub struct Deletion {
 }
 
 impl Archive {
-    /// Finds what deleting a run, or with `None` all runs of the workflow, would remove. If they have no objects of
+    /// Finds what deleting a run, or with `None` all runs of the workflow, would remove. If the runs have no objects of
     /// their own, this reads all records of the namespace, because those objects may have been removed by hand.
     ///
     /// # Errors
@@ -103,7 +103,8 @@ impl Archive {
                 replacements.extend(self.remove_records(name, is_planned).await?);
             }
         }
-        // A replacement may have brought back a record that a concurrent deletion removed.
+        // A replacement may have brought back a record that a concurrent deletion removed. So check each replacement
+        // against the tombstones.
         while let Some(name) = replacements.pop() {
             replacements.extend(
                 self.remove_records(name, async |run: &Run| self.is_deleted(run).await)
@@ -114,7 +115,8 @@ impl Archive {
         Ok(deletes.buffer_unordered(REQUESTS_MAX).try_collect::<()>().await?)
     }
 
-    /// Keeps the runs of `deletion`, which may be that of another archive, from being written to this one.
+    /// Writes tombstones, so that the runs of `deletion` are not written to this archive again. `deletion` may come
+    /// from another archive.
     ///
     /// # Errors
     /// The store failed.

@@ -1,6 +1,8 @@
 //! Finds a run's history in an archive, and reads it one compressed block at a time.
 //!
-//! A history is usually one object. A very large history keeps its earlier events in further objects, called *parts*.
+//! A history is usually one object. A very large history keeps its earlier events in further objects, called *parts*. A
+//! *block* holds consecutive event batches, and a *batch* is the events that the cluster stored together. The API and
+//! the `archive` commands use this module.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -150,13 +152,13 @@ impl History {
         Ok(batches)
     }
 
-    /// Returns the number of blocks. A whole part counts as one.
+    /// Returns the number of blocks. A whole part counts as one block.
     pub fn blocks(&self) -> usize {
         self.parts.len() + self.blocks.len()
     }
 
-    /// Reads the batches of one block, and checks that they continue the ids of the block before. The block stays
-    /// charged to the current call.
+    /// Reads the batches of one block, and checks that they continue the ids of the block before. The block's memory
+    /// stays charged to the current API call.
     ///
     /// # Errors
     /// The store failed, the block is corrupt or does not exist, or the call has no memory for it.

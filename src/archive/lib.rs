@@ -109,7 +109,7 @@ impl Archive {
         }
     }
 
-    /// Encrypts new objects with `keys`, and decrypts those that are encrypted. Other objects stay readable.
+    /// Encrypts new objects with `keys`, and decrypts those that are encrypted. Unencrypted objects stay readable.
     #[must_use]
     pub fn with_keys(self, keys: Option<Keys>) -> Self {
         Self { keys, ..self }

@@ -1,5 +1,8 @@
 //! Decides which URIs a namespace may archive to, and checks that all members can use them.
 //!
+//! The API calls [`ArchiveLocations::prepare`] when a namespace enables archival, and the archiver and the readers call
+//! [`ArchiveLocations::open`].
+//!
 //! # Contract
 //! A namespace writes and reads only below `<URI>/<namespace id>`. The namespace's admin chooses the URI, but the node
 //! accesses it with the node's own credentials. The URI must therefore lie within a prefix that the operator allows,
@@ -48,7 +51,7 @@ pub struct ArchivalOptions {
     pub allowed: Vec<BlobUri>,
     /// Whether namespaces may use any directory. For development.
     pub allows_any_directory: bool,
-    /// The parts that a namespace archives if its registration sets no state.
+    /// The parts (history, visibility record) that a namespace archives if its registration sets no state.
     pub default_parts: ArchiveParts,
     /// The keys that encrypt all archives.
     pub keys: Option<Keys>,
@@ -105,7 +108,7 @@ impl ArchiveLocations {
         self.options.default_parts
     }
 
-    /// Returns why this node cannot use the configured default URI, or an empty string if nothing is known against it.
+    /// Returns why this node cannot use the configured default URI, or an empty string if no problem is known.
     pub fn problem(&self) -> String {
         self.problem.lock().clone()
     }
@@ -126,12 +129,13 @@ impl ArchiveLocations {
         tracing::info!(%uri, "the default archival URI is usable");
     }
 
-    /// Checks that a namespace may use `uri` and that every responding member can, and writes a directory's marker.
+    /// Checks that a namespace may use `uri` and that every responding member can use it, and writes a directory's
+    /// marker.
     ///
     /// # Errors
     /// - `INVALID_ARGUMENT`: the URI is not allowed.
-    /// - `FAILED_PRECONDITION`: a node cannot use it. That includes an outage of the store, because clients would retry
-    ///   `UNAVAILABLE` until they time out, and never show the reason.
+    /// - `FAILED_PRECONDITION`: a node cannot use the URI. That includes an outage of the store, because clients would
+    ///   retry `UNAVAILABLE` until they time out, and never show the reason.
     /// - `UNAVAILABLE`: no majority of the members responds.
     pub async fn prepare(&self, uri: &BlobUri, namespace_id: &str, deadline: Instant) -> Result<()> {
         self.options.check_allowed(uri, self.default_uri())?;
@@ -141,7 +145,8 @@ impl ArchiveLocations {
             .is_some_and(|data_dir| is_in_directory(uri, data_dir))
         {
             return Err(reply::invalid_argument(format!(
-                "archival URI {uri} is inside the data directory, which is erased when a node is replaced; use another"
+                "archival URI {uri} is inside the data directory, which is erased when a node is replaced; choose \
+                 a location outside it"
             )));
         }
         let prepare = async {
@@ -219,7 +224,7 @@ impl ArchiveLocations {
         store.put(&key, Bytes::from_static(b"check")).await.map_err(unusable)?;
         let Responses { by_node, silent } =
             ask_members(others, |node| self.check_member(node, store.uri(), &key)).await;
-        // A leftover object does no harm.
+        // Ignore a failure, because a leftover object does no harm.
         drop(store.delete(&key).await);
         // A minority may be down. Those members report their problem when they first archive.
         let checked = 1 + by_node.len();
@@ -237,7 +242,7 @@ impl ArchiveLocations {
         Ok(())
     }
 
-    /// Has a member read an object. Returns its verdict, or why it gave none.
+    /// Has a member read an object. Returns the member's result, or why the member gave none.
     async fn check_member(&self, node: u64, uri: &BlobUri, key: &str) -> std::result::Result<Result<()>, String> {
         let check = request::Kind::CheckArchive(CheckArchive {
             uri: uri.to_string(),

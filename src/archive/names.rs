@@ -1,5 +1,8 @@
 //! Builds and parses the keys under which an archive's objects are stored.
 //!
+//! A `.listed` object stands in for a history that is not in this archive, so that a search can find the run by its
+//! workflow id. A `.deleted` object marks a run that an operator has deleted. `<hh>` is the first byte of the hash.
+//!
 //! # Contract
 //! ```text
 //! <namespace id>/namespace/<version>.namespace
@@ -71,7 +74,8 @@ pub(super) fn namespace_key(namespace_id: &str, version: u64) -> String {
     format!("{}/{version:020}.namespace", namespace_dir(namespace_id))
 }
 
-/// A workflow id is hashed because it may be long, and may contain anything, such as `../`.
+/// Returns the directory of a workflow's runs. The workflow id is hashed because it may be long, and may contain
+/// anything, such as `../`.
 pub(super) fn workflow_dir(namespace_id: &str, workflow_id: &str) -> String {
     let hash = Sha256::digest(workflow_id.as_bytes());
     format!(
@@ -149,7 +153,8 @@ pub(super) fn records_prefix(namespace_id: &str, time: UnixNanos) -> String {
     format!("{}/{:013}", hour_dir(namespace_id, time), until_end_of_hour(time))
 }
 
-/// Returns the key of a records object. It depends on the contents, so writers never replace each other's records.
+/// Returns the key of a records object. The key includes a hash of the contents, so writers never replace each other's
+/// records.
 pub(super) fn records_key(namespace_id: &str, oldest: UnixNanos, newest: UnixNanos, object: &[u8]) -> String {
     let hash = hex(Sha256::digest(object).iter().take(16));
     format!(
@@ -159,6 +164,8 @@ pub(super) fn records_key(namespace_id: &str, oldest: UnixNanos, newest: UnixNan
     )
 }
 
+/// Returns the nanoseconds from `time` to the end of its hour. Keys pad that number to 13 digits, which any hour fits
+/// in.
 fn until_end_of_hour(time: UnixNanos) -> i64 {
     HOUR - 1 - time.rem_euclid(HOUR)
 }

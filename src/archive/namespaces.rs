@@ -12,7 +12,8 @@ use futures::{StreamExt, stream};
 use super::object::Layout;
 use super::{Archive, Error, REQUESTS_MAX, Result, names};
 
-/// Maximum versions of a namespace that are listed, and how many of the latest are read.
+/// The archive has one description for each version of a namespace. These are the most versions that are listed, and
+/// how many of the latest are read.
 const VERSIONS_LISTED_MAX: usize = 100_000;
 const VERSIONS_READ_MAX: usize = 100;
 

@@ -26,7 +26,7 @@ const VERSION_PLAIN: u32 = 1;
 const VERSION_ENCRYPTED: u32 = 2;
 const HEADER_NAME: &str = "archive header";
 const PREFIX_BYTES: usize = 16;
-/// Maximum size of a header. That of a 50 MB history has about 4 KB.
+/// Maximum size of a header. The header of a 50 MB history has about 4 KB.
 const HEADER_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of a block after decompression. It is far above the size of any batch of events.
 const BLOCK_BYTES_MAX: usize = 64 << 20;
@@ -57,6 +57,8 @@ impl<'a> Builder<'a> {
                 raw.len()
             )));
         }
+        // An encrypted block is bound to a name that contains its random label. The label 0 means that the block is not
+        // encrypted, so `| 1` avoids it.
         let label = self.archive.keys.as_ref().map_or(0, |_| rand::random::<u64>() | 1);
         let stored = match &self.archive.keys {
             Some(keys) => encrypt(&block_name(label), &raw, keys)?,
@@ -158,6 +160,7 @@ impl Layout {
         let mut blocks = Vec::new();
         let mut bytes = end as u64;
         for block in header.blocks {
+            // Compression and encryption can enlarge a block slightly, so the stored size has a generous limit.
             if block.raw_bytes as usize > BLOCK_BYTES_MAX || block.stored_bytes as usize > 2 * BLOCK_BYTES_MAX {
                 return Err(corrupt("one of its blocks is too large"));
             }

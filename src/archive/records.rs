@@ -1,5 +1,5 @@
 //! Decodes and verifies an archive's *records objects*. Each holds the visibility records of runs that closed within
-//! the same minute.
+//! the same minute. Searches, deletions and verifications read them through [`RecordsObject`].
 
 use std::collections::BTreeMap;
 
@@ -74,7 +74,7 @@ impl RecordsObject {
         self.block.raw_bytes as usize
     }
 
-    /// Verifies and decodes the records one by one. This takes CPU time.
+    /// Verifies and decodes the records one by one. This takes CPU time, in proportion to the size of the object.
     pub fn for_each(&self, mut visit: impl FnMut(Run, Record)) -> Result<()> {
         let RecordsName { key, oldest, newest } = &self.name;
         for encoded in object::decode_block::<EncodedRecords>(key, &self.archive, &self.block, &self.stored)?.records {

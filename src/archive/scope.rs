@@ -13,7 +13,8 @@ const UNBOUNDED: Bounds = (i128::MIN, i128::MAX);
 
 /// Returns a range that contains the close time of every match. It may be empty.
 pub(super) fn close_times(condition: Option<&Condition>) -> RangeInclusive<UnixNanos> {
-    /// Far enough from the end of the type for the arithmetic on minutes, hours and days.
+    /// The latest close time that is searched. It is far enough below `i64::MAX` that adding a minute, an hour or a day
+    /// cannot overflow.
     const TIME_MAX: i128 = 9_000_000_000_000_000_000;
     let (oldest, newest) = condition.map_or(UNBOUNDED, bounds);
     oldest.clamp(0, TIME_MAX + 1) as i64..=newest.clamp(-1, TIME_MAX) as i64
@@ -50,7 +51,7 @@ fn bounds(condition: &Condition) -> Bounds {
             .unwrap_or(UNBOUNDED),
         Condition::Test(attribute, check) => match (attribute.name.as_str(), bounds_of_check(check)) {
             ("CloseTime", Some(close)) => close,
-            // A run closes after it starts, but it may close any time later.
+            // A run closes after it starts, but it may close any time later. So a start time gives only a lower bound.
             ("StartTime", Some((oldest, _))) => (oldest, i128::MAX),
             _ => UNBOUNDED,
         },

@@ -1,5 +1,7 @@
 //! Searches the archived visibility records, newest close time first.
 //!
+//! The API and the `archive` commands call [`Archive::search`] for each page.
+//!
 //! # Contract
 //! A page holds all matches between two [`Position`]s. Each match appears once, even if several objects contain it. The
 //! pages of a search therefore neither overlap nor leave out a record that was in the archive when the search began.
@@ -57,7 +59,7 @@ pub struct Page {
 /// A record that matches a filter.
 #[derive(Debug)]
 pub struct Hit {
-    /// The record. It has a visibility record with a close time.
+    /// The record. Its `visibility` is always set, and has a close time.
     pub record: Record,
     /// The types of the namespace's custom search attributes when the record was archived.
     pub search_attributes: Arc<BTreeMap<String, i32>>,
@@ -68,7 +70,7 @@ struct Matches {
     filter: Arc<Filter>,
     /// Records at or above this position belong to earlier pages.
     ceiling: Position,
-    /// The greatest match that did not fit. It and all below it belong to later pages.
+    /// The greatest match that did not fit. That match and all matches below it belong to later pages.
     floor: Option<Position>,
     hits: BTreeMap<Position, Hit>,
     rows_max: usize,
@@ -118,7 +120,8 @@ impl Archive {
                 if candidates.is_ready() || (is_late && candidates.has_listed()) {
                     let (objects, bytes) = candidates.take();
                     matches = self.read_into(matches, objects, bytes).await?;
-                    // Decoded records and their conversion to a response take a multiple of the encoded size.
+                    // Decoded records and their conversion to a response take a multiple of the encoded size, so charge
+                    // four times that size.
                     memory::hold(4 * matches.bytes.saturating_sub(charged))?;
                     charged = charged.max(matches.bytes);
                 } else {

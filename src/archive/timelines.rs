@@ -3,6 +3,9 @@
 //! A restored cluster shares the archive of its source cluster. The source may have archived runs that closed after the
 //! restore point, although in the restored cluster they are still open or never existed. Their records are kept,
 //! because they are the only evidence of what happened in that period. Readers see them with an added memo field.
+//!
+//! A *timeline* is a random number that a cluster gets when it is restored. Each record has the timeline of the cluster
+//! that archived it.
 
 use bristlecone_proto::record::Restore;
 use bristlecone_proto::temporal::api::common::v1::Payload;
@@ -11,7 +14,7 @@ use serde_json::json;
 
 use super::Record;
 
-/// The memo field that marks such a run. Its value is the time that the cluster was restored to.
+/// The memo field that marks a run whose close was undone. Its value is the time that the cluster was restored to.
 const MEMO_FIELD: &str = "BristleconeDiscardedByRestoreTo";
 /// The time of a point is rounded down to this.
 const POINT_PRECISION_NANOS: i64 = 1_000_000;
@@ -30,7 +33,8 @@ pub fn mark_if_discarded(record: &mut Record, latest: &Restore) {
     let discarding = newest_first
         .take_while(|restore| restore.timeline != record.timeline)
         .find_map(|restore| {
-            // Records from below the baseline feature level have no timeline, so the time of the resume decides too.
+            // Records that were written below the lowest supported feature level have no timeline. So also require that
+            // the run closed before the restored cluster was resumed.
             let point = restore.point_time?;
             let resumed = restore.resumed.as_ref().map_or(i64::MAX, nanos);
             (nanos(&point) + POINT_PRECISION_NANOS..resumed)

@@ -51,7 +51,8 @@ impl Archive {
         }
         let extension = key.rsplit_once('.').map_or("", |(_, extension)| extension);
         if !matches!(extension, names::HISTORY | names::LISTED | "namespace") {
-            // A part is verified with its history.
+            // A part of a large history is verified together with that history, and a `.deleted` object has nothing to
+            // verify.
             let is_foreign = extension != names::DELETED && !extension.starts_with(names::PART);
             return Ok(Verified {
                 is_foreign,
@@ -78,7 +79,7 @@ impl Archive {
         }
     }
 
-    /// Returns whether all of a run's history can be read, and has its checksums.
+    /// Returns whether all of a run's history can be read, and matches its checksums.
     ///
     /// # Errors
     /// The store is unavailable.
@@ -95,7 +96,7 @@ impl Archive {
         unless_unreadable(read.await)
     }
 
-    /// Returns whether `key` names a records object that can be read, and has the hash in its name.
+    /// Returns whether `key` names an object of visibility records that can be read, and has the hash in its name.
     ///
     /// # Errors
     /// The store is unavailable.
@@ -190,7 +191,8 @@ fn unless_unreadable(outcome: Result<bool>) -> Result<bool> {
     }
 }
 
-/// Decodes a batch, and checks that a history that ends before the id `end` begins and ends as a closed run does.
+/// Decodes an event batch of a history whose last event has the id `end - 1`. Checks that the first batch starts a run,
+/// and that the last batch closes it.
 fn check_batch(batch: Batch, end: i64, last_batch_id: i64) -> std::result::Result<(), String> {
     let first = batch.ids.start;
     let events =

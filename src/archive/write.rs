@@ -1,4 +1,7 @@
 //! Writes to an archive: histories, visibility records, and the namespace's name and search attributes.
+//!
+//! The archiver calls these methods. A history is stored in compressed *blocks* of event batches, and a very large
+//! history in several objects, called *parts*.
 
 use std::collections::BTreeMap;
 
@@ -80,10 +83,10 @@ impl Archive {
     }
 
     /// Like [`Archive::write_history`], for the batches from [`HistoryUpload::next_event_id`] on. The history becomes
-    /// readable with its last part. Each part is complete in itself, so those of several attempts can be mixed.
+    /// readable with its last part. Each part is complete in itself, so the parts from several attempts can be mixed.
     ///
     /// # Errors
-    /// The same. The upload must then be started again.
+    /// As for [`Archive::write_history`]. The upload must then be started again.
     pub async fn write_part(&self, upload: &mut HistoryUpload, batches: Vec<Bytes>, is_last: bool) -> Result<u64> {
         let archive = self.clone();
         let before = upload.clone();
@@ -123,7 +126,7 @@ impl Archive {
             ))
         };
         let (listed, (records, keys)) = self.tasks.blocking(encode).await?;
-        // In this order, every record that exists can be found by its workflow id.
+        // Write the `.listed` objects first, so that every record that exists can be found by its workflow id.
         Ok((self.put_all(listed).await? + self.put_all(records).await?, keys))
     }
 
@@ -235,6 +238,7 @@ pub(super) fn encode_records(
         }
         let mut builder = Builder::new(archive);
         let runs: Vec<Run> = records.iter().filter_map(run_of).collect();
+        // A block of records has no events, so its first event id is 0.
         builder.push(&Records { records }, 0)?;
         let header = RecordsHeader {
             oldest_close_time: oldest,

@@ -23,7 +23,7 @@ const PUT_OVERHEAD_MAX: usize = 8;
 /// The rows of one chunk, before they are stored.
 #[derive(Debug, Clone)]
 pub struct Cut {
-    /// The group's position in the view that the rows were read from.
+    /// The group's position in the snapshot of the store that the rows were read from.
     pub position: GroupPosition,
     /// The keys that the chunk covers. The next chunk starts at `range.end`.
     pub range: KeyRange,

@@ -37,7 +37,7 @@ pub enum Error {
         /// The part that this version does not understand.
         reason: String,
     },
-    /// A restore point is below the baseline feature level.
+    /// A restore point is below the lowest feature level that this version supports.
     #[error(
         "{object} is at feature level {level}, but this version supports no level below {FEATURE_LEVEL_MIN}: restore \
          it with a version that supports level {level}, upgrade that cluster, and take a new backup"

@@ -1,5 +1,6 @@
-//! Condenses the list of restore points into a sample of limited size for each base. Continuous backup stores too many
-//! points to keep in a node's memory, so the coordinator's verification and pruning work on this sample.
+//! Condenses the list of restore points into a sample of limited size for each *base*, the full copy of the rows on
+//! which points build. Continuous backup stores too many points to keep in a node's memory, so the coordinator's
+//! verification and pruning work on this sample.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -34,12 +35,13 @@ pub struct BasePoints {
     /// The time of the point after the last.
     pub next: Option<UnixNanos>,
     count: usize,
-    /// How often every other sample has been dropped.
+    /// How many times every second sample has been dropped.
     halvings: u32,
 }
 
 impl Repository {
-    /// Lists the points that are not later than `until`. `point_interval` is that of continuous backup.
+    /// Lists the points that are not later than `until`. `point_interval` is the interval of continuous backup, from
+    /// which interruptions are recognized.
     ///
     /// # Errors
     /// [`Error::Store`].
@@ -48,6 +50,7 @@ impl Repository {
         let mut points = self.points();
         let mut previous = None;
         while let Some(point) = points.try_next().await?.filter(|point| point.time <= until) {
+            // A gap counts as an interruption only if it is longer than three point intervals and than `RANGE_GAP_MAX`.
             if !point.is_inconsistent {
                 inventory.add(
                     &point,
@@ -89,7 +92,8 @@ impl Inventory {
 
 impl BasePoints {
     fn add(&mut self, point: &PointRef) {
-        // The last sample may be there only because it was the last point.
+        // The newest point is always kept as a sample. Remove the point that was the newest so far, unless it is also
+        // one of the evenly spaced samples.
         if !self.count.saturating_sub(1).is_multiple_of(1 << self.halvings) {
             self.samples.pop();
         }

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::{Error, PointRef, PruneOptions, Repository, names};
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(300);
-/// Long enough for an operator to start a reader again that was killed.
+/// Long enough for an operator to restart a reader that was killed.
 const EXPIRES_AFTER: UnixNanos = 3_600 * 1_000_000_000;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CONTENT: Bytes = Bytes::from_static(b"Bristlecone is reading this restore point.\n");
@@ -24,8 +24,8 @@ impl Repository {
     /// Runs `read` under a lease on `point` and all later points.
     ///
     /// # Errors
-    /// [`Error::TooOld`] if the point is below the baseline feature level, without running `read`.
-    /// [`Error::NoMatch`] if the result `has_failed`, and the point was pruned all the same.
+    /// [`Error::TooOld`] if the point is below the lowest supported feature level, without running `read`.
+    /// [`Error::NoMatch`] if the result `has_failed`, and the point was pruned despite the lease.
     pub async fn with_lease<T>(
         &self,
         point: &PointRef,
@@ -37,6 +37,7 @@ impl Repository {
             return Err(refusal);
         }
         let key = names::lease(&point.id, self.entropy.next());
+        // Ignore a failure, so that a reader without permission to write can still read.
         drop(timeout(CALL_TIMEOUT, self.store.put(&key, CONTENT)).await);
         let outcome = tokio::select! {
             biased;
@@ -65,7 +66,7 @@ impl Repository {
             if options.now.saturating_sub(lease.modified) < EXPIRES_AFTER {
                 oldest.get_or_insert(time);
             } else if !options.dry_run {
-                // It may belong to another user, and does no harm.
+                // Ignore a failure: the expired lease may belong to another user, and leaving it does no harm.
                 drop(self.store.delete(&lease.key).await);
             }
         }

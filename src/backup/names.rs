@@ -1,5 +1,8 @@
 //! Builds and parses the names of the objects in a cluster's backups. Names are relative to the cluster's directory.
 //!
+//! A base is stored as *chunks*. A log *segment* is a range of one group's Raft entries, and its *writer* is the id of
+//! the coordinator that had it stored.
+//!
 //! # Contract
 //! ```text
 //! bases/<base id>/<group>-<random>.chunk
@@ -32,7 +35,8 @@ pub(super) const MANIFEST_SUFFIX: &str = ".manifest";
 
 const ID_TIME: &str = "%Y%m%d-%H%M%S%.3f";
 
-/// The parsed name of a point. Listing points therefore needs no key, and reads no object.
+/// The parsed name of a point. The name has all of these fields, so listing points needs no encryption key, and reads
+/// no object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PointRef {
     /// Such as `20260314-092653.589-1a2b3c`: the time in UTC, and a random suffix. Ids sort by time.
@@ -45,7 +49,7 @@ pub struct PointRef {
     pub ends_run: bool,
     /// The point was recovered from surviving disks.
     pub is_inconsistent: bool,
-    /// A hash of the groups' positions. If two points have the same, nothing was written between them.
+    /// A hash of the groups' positions. If two points have the same hash, nothing was written between them.
     pub(super) state: u32,
 }
 

@@ -1,5 +1,7 @@
 //! Works out which objects a restore point needs, and checks that they exist, before any row is read. A restore or a
-//! standby passes the resulting [`RestorePlan`] to `reader.rs`. The coordinator uses only the checks.
+//! standby passes the resulting [`RestorePlan`] to `reader.rs`. The backup coordinator uses only the checks.
+//!
+//! A base is stored as *chunks*. A log *segment* is a range of one group's Raft entries.
 //!
 //! # Contract
 //! A group that is in the point but not in its base was created by a later split. The groups that it was split from are
@@ -214,7 +216,10 @@ impl Repository {
             return Err(Error::TooOld { object, level });
         }
         if level > supported.max {
-            let reason = format!("it has feature level {level}, above {}", supported.max);
+            let reason = format!(
+                "it has feature level {level}, but this version supports at most {}",
+                supported.max
+            );
             return Err(Error::Unsupported { object, reason });
         }
 
@@ -500,13 +505,18 @@ pub(super) fn check_base(base: &Base) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that the groups hold every slot and the metadata exactly once.
+/// Checks that the groups hold every slot and the metadata exactly once, and that each position has its extent and its
+/// cursor. Every point and base passes this check when it is written or read, so other code relies on both fields.
 pub(super) fn check_slots<'a>(groups: impl Iterator<Item = &'a GroupPosition>) -> Result<(), String> {
     let mut ranges = Vec::new();
     for group in groups {
         let extent = group
             .extent
             .required("GroupPosition.extent")
+            .map_err(|missing| missing.to_string())?;
+        group
+            .cursor
+            .required("GroupPosition.cursor")
             .map_err(|missing| missing.to_string())?;
         ranges.push((extent.first_slot, extent.end_slot));
     }

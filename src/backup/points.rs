@@ -30,13 +30,13 @@ pub enum PointSelector {
 }
 
 /// Returns the latest time that a point can plausibly have at the time `now`. A reader that waits for new points must
-/// ignore later ones: they were dated by a wrong clock, and would look newer than the points that are really new.
+/// ignore later points: they were dated by a wrong clock, and would look newer than the points that are really new.
 pub fn point_time_max(now: UnixNanos) -> UnixNanos {
     now.saturating_add(CLOCK_DIFFERENCE_MAX)
 }
 
 impl Repository {
-    /// Lists all points, oldest first. Continuous backup takes 17,000 a day.
+    /// Lists all points, oldest first. By default, continuous backup takes about 17,000 a day.
     pub fn points(&self) -> BoxStream<'static, Result<PointRef, Error>> {
         self.points_in(POINTS)
     }
@@ -56,7 +56,7 @@ impl Repository {
     pub async fn all_points(&self) -> Result<Vec<PointRef>, Error> {
         let points: Vec<PointRef> = self.points().take(POINTS_MAX + 1).try_collect().await?;
         if points.len() > POINTS_MAX {
-            let remedy = "delete old ones with `bristlecone backup prune`";
+            let remedy = "delete old points with `bristlecone backup prune`";
             return Err(Error::Invalid(format!(
                 "there are more than {POINTS_MAX} restore points; {remedy}"
             )));
@@ -94,8 +94,8 @@ impl Repository {
         )))
     }
 
-    /// Finds the point with the most recent writes. It has the latest time, unless a wrong clock has dated an older one
-    /// after `now`.
+    /// Finds the point with the most recent writes. That is the point with the latest time, unless a wrong clock has
+    /// dated an older point after `now`.
     ///
     /// # Errors
     /// As for [`Repository::find_point`].

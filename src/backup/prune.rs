@@ -1,6 +1,8 @@
 //! Deletes the backups that are older than the retention. The coordinator does this for a schedule with `--keep`, and
 //! `bristlecone backup prune` does it on demand.
 //!
+//! To *read back* a point is to download its objects and replay its log. The *cutoff* is the start of the retention.
+//!
 //! # Contract
 //! - Every time within the retention stays restorable, so the last point before the start of the retention is kept.
 //!   That point *replaces* all older points, and is downloaded and verified before any of them is deleted. If it turns
@@ -11,8 +13,9 @@
 //!   not deleted either.
 //! - Points are deleted before the objects that they need, so an interruption leaves no point without its data. The
 //!   next run deletes the rest.
-//! - A base without points may be in progress. It is kept while it is the newest, or has been written to recently. It
-//!   starts after the bases that have points, so the log that is kept for them includes the entries that it needs.
+//! - A base without points may be in progress. Such a base is kept while it is the newest, or has been written to
+//!   recently. It starts after the bases that have points, so the log that is kept for those bases includes the entries
+//!   that it needs.
 //! - A group that is not in a kept base was created by a later split, so its whole log is kept.
 //! - Objects with names that a backup never has are left alone.
 
@@ -31,7 +34,7 @@ use super::chunk::group_of;
 use super::names::{self, SegmentRef};
 use super::{Error, PointRef, Progress, ReadLimits, ReadPositions, Repository, format_time};
 
-/// How long a base without points must have been idle to count as abandoned, once a later one has started.
+/// How long a base without points must have been idle to count as abandoned, once a later base has started.
 const ABANDONED_AFTER: UnixNanos = 3_600 * 1_000_000_000;
 const CONCURRENT_DELETES: usize = 16;
 const SAMPLE_POINTS: usize = 5;
@@ -43,7 +46,7 @@ pub struct PruneOptions {
     pub now: UnixNanos,
     /// The period before `now` that stays restorable.
     pub keep: Duration,
-    /// Only count what would be deleted. It reads as much as a real prune.
+    /// Only count what would be deleted. A dry run reads as much as a real prune.
     pub dry_run: bool,
     /// The limits for reading points back.
     pub limits: ReadLimits,
@@ -165,13 +168,15 @@ impl Repository {
     ) -> BoxFuture<'a, Result<Pruned, Error>> {
         Box::pin(async move {
             let replaced = self.replaced_before(options.cutoff(), options, positions).await?;
-            // Leases come last, because reading back can take long.
+            // Look for leases only now, because reading back can take long, and a reader may have begun in the
+            // meantime.
             let cutoff = match self.oldest_leased(options).await? {
                 Some(leased) if !planted!(LeasedPointPruned) => leased.min(replaced),
                 _ => replaced,
             };
 
-            // List the bases first: one that is started and finished while the points are read must not look abandoned.
+            // List the bases first: a base that is started and finished while the points are read must not look
+            // abandoned.
             let mut bases = self.store.list_dirs(names::BASES).await?;
             bases.retain(|id| names::time_of(id).is_some());
             let retained = self.retained_bases(cutoff).await?;
@@ -226,6 +231,8 @@ impl Repository {
         if let Some(fault) = self.fault_of(&newest, options.limits, positions).await? {
             return Err(fault);
         }
+        // The point at the cutoff is damaged, so look for the last restorable point before it. The point interval of 0
+        // only affects the list of interruptions, which is not used here.
         for base in self.inventory(at_cutoff.time, 0).await?.bases.into_values().rev() {
             let restorable = self
                 .read_back(&base.samples, options.limits, positions)
@@ -330,7 +337,8 @@ impl Pruner<'_> {
     }
 
     async fn delete_bases(&mut self, retained: &RetainedBases, bases: &[String]) -> Result<(), Error> {
-        // A recovered base says nothing about whether the cluster is still working on an earlier one.
+        // A recovered base says nothing about whether the cluster is still working on an earlier base, so it does not
+        // count as the newest.
         let is_recovered = |id: &String| retained.kept.get(id).is_some_and(|point| point.is_inconsistent);
         let newest = bases.iter().rfind(|id| !is_recovered(id));
         for id in bases {
@@ -392,7 +400,8 @@ impl Pruner<'_> {
     }
 }
 
-/// Returns whether `point` can replace an earlier one. A recovered point replaces no regular one.
+/// Returns whether `point` can replace an earlier one. A point that was recovered from surviving disks never replaces a
+/// regular point.
 fn replaces(point: &PointRef, earlier: Option<&PointRef>) -> bool {
     !point.is_inconsistent || earlier.is_none_or(|earlier| earlier.is_inconsistent)
 }

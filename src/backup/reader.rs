@@ -1,6 +1,6 @@
-//! Reads one group's rows as they were at a restore point, for a restore or a standby. It returns the chunks of the
-//! base first, and then the mutations from the log. For a group that a split created, the logs of the groups that it
-//! was split from come before its own.
+//! Reads one group's rows as they were at a restore point, for a restore or a standby. It first returns the *chunks*
+//! (key ranges) of the base, and then the mutations from the log. For a group that a split created, the logs of the
+//! groups that it was split from, its *ancestors*, come before its own.
 //!
 //! # Contract
 //! Writing the batches to an empty store, in order, yields the group's rows at the point. The rows must not be used
@@ -69,8 +69,8 @@ struct Fetch {
     task: JoinHandle<Result<Fetched, Error>>,
 }
 
-/// An object that was read ahead. A segment stays compressed until its turn: the size of its content is not known in
-/// advance, so that is the only way to limit the memory of many at once.
+/// An object that was read ahead. A log segment stays compressed until it is replayed. Its uncompressed size is not
+/// known in advance, so decompressing many segments early could use any amount of memory.
 enum Fetched {
     Decoded(Content),
     Stored(Bytes),
@@ -135,7 +135,7 @@ impl GroupReader {
         self.replay = Some(replay_from(&self.plan, position));
     }
 
-    /// Returns how far the log has been replayed, which may be an ancestor's, or `None` after an error.
+    /// Returns the position that the replay has reached, which may be in an ancestor's log, or `None` after an error.
     pub fn position(&self) -> Option<GroupPosition> {
         self.replay.as_ref().map(ChunkReplay::position)
     }
@@ -145,10 +145,9 @@ impl GroupReader {
     /// # Errors
     /// As for [`Repository::open_point`]. Discard the rows that were returned, and the reader.
     pub async fn next(&mut self) -> Result<Option<Rows>, Error> {
-        let replay = self
-            .replay
-            .take()
-            .ok_or_else(|| Error::Invalid("the backup reader cannot continue after an earlier error".into()))?;
+        let replay = self.replay.take().ok_or_else(|| {
+            Error::Invalid("internal error: a failed read of the backup was resumed; please report this".into())
+        })?;
         loop {
             self.read_ahead();
             let Some(mut fetch) = self.fetching.pop_front() else {
@@ -212,7 +211,7 @@ impl GroupReader {
         }
     }
 
-    /// Continues after `at` without an unreadable segment, or returns `error` if no others have its entries.
+    /// Continues after `at` without an unreadable segment, or returns `error` if no other segments have its entries.
     fn route_around(&mut self, part: &Part, at: &GroupPosition, error: Error) -> Result<(), Error> {
         if matches!(part, Part::Chunk(_)) || matches!(error, Error::Store(_) | Error::Invalid(_)) {
             return Err(error);
@@ -318,7 +317,7 @@ fn segments_after(plan: &GroupPlan, at: &GroupPosition) -> VecDeque<Part> {
 }
 
 fn replay_from(plan: &GroupPlan, at: &GroupPosition) -> ChunkReplay {
-    // The chunks are older than every entry of a child.
+    // Every entry of a group that was split off later is newer than the chunks, so its whole log is applied.
     let chunks: &[Chunk] = if group_of(at) == group_of(&plan.start) {
         &plan.chunks
     } else {

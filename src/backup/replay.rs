@@ -1,5 +1,6 @@
-//! Replays a group's log over the chunks of a base, for `reader.rs` and `verify.rs`. The chunks were read at different
-//! moments while the group kept writing, so each already includes the log up to a different index.
+//! Replays a group's log over the *chunks* (key ranges) of a *base*, the backup's full copy of the rows, for
+//! `reader.rs` and `verify.rs`. The chunks were read at different moments while the group kept writing, so each already
+//! includes the log up to a different index.
 //!
 //! # Contract
 //! An operation is applied to a key only if its entry is newer than the chunk that covers the key. Every operation
@@ -18,7 +19,8 @@ use super::chunk::range_of;
 #[derive(Debug)]
 pub(super) struct ChunkReplay {
     replay: Replay,
-    /// Narrower than the group's keys until it has been split.
+    /// The keys to restore. They are only a part of the group's keys while the log of a group is replayed that later
+    /// split them off.
     wanted: KeyRange,
     /// The wanted keys in order, each range with the index up to which its rows reflect the log.
     ranges: Vec<(KeyRange, u64)>,
@@ -39,7 +41,8 @@ impl ChunkReplay {
                 .collect(),
         };
         let newest = chunks.iter().map(|chunk| chunk.index).max().unwrap_or_default();
-        // No entry is above the level of its point, which `read_point` has checked.
+        // Accept entries of any feature level. No entry is above the level of its point, and `read_point` has checked
+        // that level.
         Self {
             replay: Replay::new(&extent, start.index, cursor, FEATURE_LEVEL_TEST),
             ranges,

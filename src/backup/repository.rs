@@ -1,5 +1,7 @@
 //! [`Repository`], one cluster's directory in an object store. This module writes the objects of a backup, and has the
 //! basic reads and listings. The other modules of this crate add methods that build on them.
+//!
+//! A base is stored as *chunks*. A log *segment* is a range of one group's Raft entries.
 
 use std::sync::Arc;
 
@@ -34,7 +36,7 @@ pub struct Repository {
 
 impl Repository {
     /// Opens the directory of `cluster_id` in `root`, without any request. With `keys`, every object that is written
-    /// is encrypted, and every object that is read must be.
+    /// is encrypted, and every object that is read must be encrypted.
     pub fn new(root: &Store, cluster_id: &str, keys: Option<Keys>, tasks: Tasks, entropy: Arc<dyn Entropy>) -> Self {
         Self {
             cluster_id: cluster_id.into(),
@@ -174,7 +176,7 @@ impl Repository {
         let invalid = |reason: &str| Error::Invalid(format!("the restore point is invalid: {reason}"));
         plan::check_slots(point.groups.iter()).map_err(|reason| invalid(&reason))?;
         if point.cluster_id != *self.cluster_id || point.manifest_id.is_empty() {
-            return Err(invalid("it names another cluster, or no manifest"));
+            return Err(invalid("it belongs to another cluster, or has no manifest id"));
         }
         let nanos = time::nanos(point.time.as_ref().ok_or_else(|| invalid("it has no time"))?);
         let nanos = nanos - nanos.rem_euclid(MILLISECOND);
@@ -188,7 +190,7 @@ impl Repository {
         Ok(name)
     }
 
-    /// Frames and stores the result of `content`, and returns the object.
+    /// Compresses, encrypts if there is a key, and stores the result of `content`, and returns the object.
     pub(super) async fn put(
         &self,
         key: &str,

@@ -1,5 +1,5 @@
-//! Summarizes a cluster's backups for `bristlecone backup list`. It uses listings, manifests and a few restore points,
-//! and reads no rows.
+//! Summarizes a cluster's backups for `bristlecone backup list`. It uses listings, a few restore points, and the
+//! manifest of each base. It reads no rows.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -38,7 +38,7 @@ pub struct BaseSummary {
     pub points: usize,
     /// How many of its points need an object that is missing.
     pub incomplete_points: usize,
-    /// Why its newest point cannot be opened. If this is no fault in the backup, the points were not checked.
+    /// Why its newest point cannot be opened. If the cause is not damage to the backup, its points were not checked.
     pub problem: Option<Error>,
 }
 
@@ -75,7 +75,7 @@ impl Repository {
         };
         for (id, points) in bases {
             let bytes = self.bytes_in(&names::base_dir(&id)).await?;
-            // Some stores keep listing the directory of a pruned base.
+            // Some stores keep listing the directory of a pruned base, so skip an empty one.
             if bytes == 0 && points.is_empty() {
                 continue;
             }

@@ -15,10 +15,10 @@ use super::{Error, PointSelector, Repository};
 
 const SUFFIX: &str = ".takeover";
 
-/// The parsed name of a takeover record. Unlike its content, it is not authenticated.
+/// The parsed name of a takeover record. Unlike the record's content, the name is not authenticated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TakeoverRef {
-    /// As in `Takeover`.
+    /// The record's id, which begins with the time of the takeover.
     pub id: String,
     /// The cluster that has taken over.
     pub successor_id: String,
@@ -64,11 +64,11 @@ impl Repository {
         self.get_message(&key(&name.id, &name.successor_id)).await
     }
 
-    /// Stores a record, with the key of the cluster's newest point. Idempotent.
+    /// Stores a record, encrypted with the same key as the replaced cluster's newest point. Idempotent.
     ///
     /// # Errors
-    /// [`Error::NoMatch`] if nothing shows that the cluster looks here, [`Error::Key`] if that key is missing,
-    /// [`Error::Invalid`] if `takeover` has no record, or [`Error::Store`].
+    /// [`Error::NoMatch`] if nothing shows that the replaced cluster watches this store, [`Error::Key`] if that key is
+    /// missing, [`Error::Invalid`] if `takeover` has no record, or [`Error::Store`].
     pub async fn put_takeover(&self, takeover: &UnwrittenTakeover) -> Result<(), Error> {
         let record = takeover
             .record

@@ -1,8 +1,9 @@
 //! Verifies restore points, for `bristlecone backup verify`, the coordinator and pruning. It downloads and replays
 //! everything that the points need, and reports every fault instead of only the first.
 //!
-//! The points of one base share their work: its chunks are read once, and its log is replayed once, past each point.
-//! The replay of a split's child starts from the position that the replay of its parent has found.
+//! A base is stored as *chunks*. The points of one base share their work: its chunks are read once, and its log is
+//! replayed once, past each point. The replay of a split's child starts from the position that the replay of its parent
+//! has found.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use super::{CHUNK_BYTES, Error, PointRef, Progress, Repository};
 /// Maximum number of faults that are described. Further ones are only counted.
 const FAULTS_MAX: usize = 1_000;
 const CONCURRENT_OBJECTS: usize = 16;
-/// A brief outage must not discard a long verification.
+/// How long reads are retried during an outage of the store. A brief outage must not discard a long verification.
 const OUTAGE_MAX: Duration = Duration::from_secs(25);
 
 /// The memory and bandwidth that a verification may use. The default suits a process that does nothing else.
@@ -48,7 +49,7 @@ impl Default for ReadLimits {
     }
 }
 
-/// Saves how far a reading back has come, so that another attempt need not download the same groups again.
+/// Saves which groups a verification has found intact, so that another attempt need not download the same groups again.
 pub trait ReadPositions: Sync {
     /// Returns the position that was saved for the points that end with `point_id`.
     fn load(&self, point_id: &str) -> Option<ReadBack>;
@@ -102,7 +103,7 @@ struct Walk {
     ahead: Vec<(GroupPosition, usize)>,
     /// The numbers of the points whose cursor the replay had at their index.
     confirmed: BTreeSet<usize>,
-    /// The positions and numbers of the points at which it had another cursor.
+    /// The positions and numbers of the points at which the replay had a different cursor.
     diverged: Vec<(GroupPosition, usize)>,
     /// The first position of each child that the replay has split off.
     children: Vec<GroupPosition>,
@@ -115,8 +116,8 @@ impl Repository {
     /// Verifies `points`. `planned` receives the size of further objects to read, and `progress` that of each one read.
     ///
     /// # Errors
-    /// [`Error::Store`], or [`Error::Key`] or [`Error::Refused`] if none of the points can be opened. None says
-    /// that a backup is faulty.
+    /// [`Error::Store`], or [`Error::Key`] or [`Error::Refused`] if none of the points can be opened. These errors do
+    /// not mean that the backup is faulty.
     pub fn verify<'a>(
         &'a self,
         points: &'a [PointRef],
@@ -260,7 +261,7 @@ impl Verifier<'_> {
             if intact == point.groups.len() {
                 self.verified.restorable.insert(name.id.clone());
             } else if self.verified.fault_count == 0 {
-                let reason = "its groups do not descend from those of its base";
+                let reason = "its Raft groups are neither in its base nor split from the base's groups";
                 self.record_fault(Error::corrupt(&self.repository.name(&name.key()), reason))?;
             }
         }
@@ -286,9 +287,9 @@ impl Verifier<'_> {
         Ok(intact)
     }
 
-    /// Returns the numbers of the points at which a group can be restored. The newest point's log normally leads past
-    /// all others. Those that it misses, such as the points of a copy of the cluster, are tried with their own writers.
-    /// The group's children are added to `pending`.
+    /// Returns the numbers of the points at which a group can be restored. The newest point's log normally passes
+    /// through all other points. Any other point, such as one from a copy of the cluster, is checked against the
+    /// segments of its own writers. The group's children are added to `pending`.
     async fn check_group(
         &mut self,
         base_id: &str,
@@ -312,7 +313,8 @@ impl Verifier<'_> {
                 .map(|(_, number)| *number)
                 .filter(|number| writers_of(*number) == writers)
                 .collect();
-            // The clocks of different leaders may order two points differently than the log does.
+            // The clocks of different leaders may order two points differently than the log does, so find the furthest
+            // point by its index.
             let furthest = open
                 .iter()
                 .filter(|(_, number)| own.contains(number))
@@ -408,7 +410,7 @@ impl Verifier<'_> {
             }
         }
         self.verified.entries += walk.replay.index() - log.after;
-        // A segment of the wrong size was reported when it was read.
+        // Report only missing entries here. A segment of the wrong size was reported when it was read.
         if let (_, Some(gap @ Error::Missing(_))) = log.route(log.after) {
             self.record_fault(gap)?;
         }
@@ -470,7 +472,8 @@ impl Verifier<'_> {
         if matches!(fault, Error::Store(_)) {
             return Err(fault);
         }
-        // An object is read again for the points of another base or other writers.
+        // An object is read again for the points of another base or of other coordinators, so report each fault only
+        // once.
         let text = fault.to_string();
         if self.verified.faults.iter().any(|known| known.to_string() == text) {
             return Ok(());

@@ -17,7 +17,8 @@ use tokio::time::timeout;
 pub const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of each later read.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum reads in flight. A hung read cannot be cancelled, so it keeps its thread.
+/// Maximum reads in flight, which is the size of the semaphore that callers pass to [`read_with_timeout`]. A hung read
+/// cannot be cancelled, so it keeps its thread.
 pub const HUNG_READS_MAX: usize = 4;
 /// Largest configuration file, in bytes.
 const BYTES_MAX: u64 = 8 << 20;

@@ -9,7 +9,8 @@ use bytes::{Buf, Bytes};
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor};
 use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 
-/// The most values in JSON that a client has sent inside opaque bytes. Two bytes of it can take 600 once parsed.
+/// The most values in JSON that a client has sent inside opaque bytes. Two bytes of JSON can take 600 bytes of memory
+/// once parsed.
 const VALUES_MAX: usize = 20_000;
 
 /// Built on first use, because it takes several megabytes.
@@ -57,7 +58,7 @@ pub fn from_slice<M: Name + Default>(json: &[u8]) -> Result<M, String> {
 /// # Errors
 /// `data` is not a valid `M`, or would take too much memory.
 pub fn decode_nested<M: Name + Default>(data: &Bytes, is_json: bool) -> Result<M, String> {
-    // The check of the binary form also limits the depth.
+    // Convert JSON to the binary form, because the check of that form also limits the depth.
     let binary = if is_json {
         from_slice::<M>(data)?.encode_to_vec().into()
     } else {
@@ -75,7 +76,8 @@ pub fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, String> {
     serde_json::from_slice(json).map_err(|error| error.to_string())
 }
 
-/// Checks that some JSON documents are cheap to parse, without allocating. Malformed ones pass.
+/// Checks that some JSON documents are cheap to parse, without allocating. Malformed documents pass, because the real
+/// parser reports them.
 ///
 /// # Errors
 /// Together they have more than 20,000 values.

@@ -1,5 +1,8 @@
 //! Lets concurrent calls share the result of an expensive round of requests.
 //!
+//! A *round* is one run of the shared work, such as a read barrier, a fetch of signing keys, or the collection of every
+//! node's status.
+//!
 //! # Contract
 //! At most one round is in flight. It runs in one of the waiting calls, and if that call is canceled, the next one
 //! begins a new round. Only that call creates the round's future, so the others hold no memory for it.
@@ -45,7 +48,7 @@ impl<T> Default for SingleFlight<T> {
 }
 
 impl<T> SingleFlight<T> {
-    /// Creates one whose rounds begin at least `pause` apart, so that more calls do not cause more rounds.
+    /// Creates a `SingleFlight` whose rounds begin at least `pause` apart, so that more calls do not cause more rounds.
     pub fn paced(pause: Duration) -> Self {
         Self {
             begun: AtomicU64::new(0),
@@ -56,7 +59,8 @@ impl<T> SingleFlight<T> {
         }
     }
 
-    /// Returns the result of a round that begins after this call. Runs `round` unless another call has run one.
+    /// Returns the result of a round that begins after this call. Runs `round` itself unless another call runs such a
+    /// round first.
     pub async fn next<F: Future<Output = T>>(&self, round: impl FnOnce() -> F) -> Arc<T> {
         let too_old = self.begun.load(Ordering::SeqCst);
         self.reuse_or_run(|latest| latest.number > too_old, round).await

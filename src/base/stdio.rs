@@ -213,7 +213,8 @@ impl<W: Write> Sink<W> {
         Ok(())
     }
 
-    /// Logs the lines dropped since the last warning, if the queue has drained.
+    /// Logs the lines dropped since the last warning, if the queue has drained. The line that was just written still
+    /// counts as queued.
     fn report_dropped(&mut self) {
         let state = self.shared.state.lock();
         if state.lines > 1 || state.dropped == self.reported {

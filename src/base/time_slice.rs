@@ -3,6 +3,8 @@
 //! The runtime runs tasks in the order in which they were woken. If a read barrier wakes thousands of calls at once,
 //! a Raft heartbeat would wait for all of them, and the node would lose its leadership.
 //!
+//! The API port and the internal port each have a [`TimeSlice`], and run each connection's calls through a [`Queue`].
+//!
 //! # Contract
 //! - The calls share a time slice. Once they have used it up, they wait outside the runtime's queue until a
 //!   thread has run its other tasks and polled its sockets and timers. No timer is involved, so an idle node adds no
@@ -28,7 +30,8 @@ const LENGTH_PER_THREAD: Duration = Duration::from_millis(5);
 pub struct TimeSlice {
     length: Duration,
     used_nanos: AtomicU64,
-    /// Has at most one waiter of each [`Queue`].
+    /// The line of tasks that wait for a turn. A task first takes its [`Queue`]'s own lock, so each queue has at most
+    /// one task in this line.
     waiting: Mutex<()>,
 }
 

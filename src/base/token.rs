@@ -1,5 +1,7 @@
 //! Signed tokens that the server gives to clients: task tokens, page tokens and long poll tokens.
 //!
+//! The frontend seals a token for each task or page that it returns, and opens the token when the client sends it back.
+//!
 //! # Contract
 //! ```text
 //! byte 0      format: 1, or 2 if the body starts with a timeline
@@ -116,7 +118,7 @@ pub struct ActivityChangeToken {
     /// Id of the activity's run.
     #[prost(string, tag = "3")]
     pub run_id: String,
-    /// The run's state transition count.
+    /// The run's state transition count, which changes whenever the run does.
     #[prost(int64, tag = "4")]
     pub transitions: i64,
 }

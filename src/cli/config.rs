@@ -257,7 +257,8 @@ fn check_node_file(path: &Path, flags: &Settings) -> (Vec<Problem>, Option<PathB
     (problems, named)
 }
 
-/// Runs the same checks as `start`. They stop at the first error, so this removes the offending key and repeats them.
+/// Runs the same checks as `start`. Those checks stop at the first error, so this removes the offending key and runs
+/// them again, to find all errors. `lines` has the line number of each key.
 fn check_values(flags: &Settings, mut file: Table, lines: &BTreeMap<String, usize>) -> Vec<Problem> {
     let mut problems = Vec::new();
     while let Some(message) = first_error(flags, &file) {

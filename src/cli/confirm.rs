@@ -55,11 +55,12 @@ pub(crate) fn runs_text<'a>(count: u64, is_lower_bound: bool, ids: impl IntoIter
     }
 }
 
-/// Describes the workflow runs that this cluster stores of a namespace, or why that is unknown.
+/// Describes how many workflow runs a namespace has in this cluster, or why the number is unknown.
 ///
 /// # Errors
 /// No node is reachable.
 pub(crate) async fn runs_of_namespace(target: &Target, namespace: &str) -> anyhow::Result<String> {
+    // A preview of a batch deletion counts the runs, and deletes nothing.
     let operation = BatchOperationType::DeleteWorkflow.into();
     let request = PreviewBatchRequest {
         namespace: namespace.to_owned(),

@@ -110,7 +110,7 @@ pub(super) struct ConnectionFlags {
     /// Temporal CLI configuration file [default: temporalio/temporal.toml in the user's configuration directory].
     #[arg(long, env = "TEMPORAL_CONFIG_FILE", value_name = "FILE", help_heading = HEADING)]
     config_file: Option<PathBuf>,
-    /// Profile to use from that file [default: default].
+    /// Profile to use from the Temporal CLI configuration file [default: default].
     #[arg(long, env = "TEMPORAL_PROFILE", value_name = "NAME", help_heading = HEADING)]
     profile: Option<String>,
 }
@@ -287,7 +287,9 @@ impl PemSetting {
     fn pem<'a>(&'a self, files: &'a Files) -> anyhow::Result<Option<Pem<'a>>> {
         let name = self.name;
         match (&self.path, &self.data) {
-            (Some(_), Some(_)) => bail!("--tls-{name}-path and --tls-{name}-data cannot be used together"),
+            (Some(_), Some(_)) => bail!(
+                "--tls-{name}-path and --tls-{name}-data (or the same settings in the profile) cannot be used together"
+            ),
             (Some(path), None) => Ok(Some(files.pem(path))),
             (None, data) => Ok(data
                 .as_ref()
@@ -314,7 +316,7 @@ pub(super) fn read_api_key(path: &Path) -> anyhow::Result<String> {
 fn read_config_file(path: &Path) -> anyhow::Result<ConfigFile> {
     let text =
         bristlecone_base::config_file::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
-    // The parser's own rendering quotes the line, which may hold a key.
+    // The parser's own error text quotes the line, which may hold an API key. So report only the line's number.
     toml::from_str(&text).map_err(|error| {
         let offset = error.span().map_or(0, |span| span.start);
         let line = text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;

@@ -14,7 +14,8 @@ use clap::{Arg, ArgMatches, Command, Parser};
 
 use super::overrides::{innermost, overridden_variables};
 
-/// Minimum length of a value to search for in error messages. Shorter ones, such as `false`, match by coincidence.
+/// The shortest value of a variable that `annotate` searches for in an error message. Shorter values, such as `false`,
+/// match by coincidence.
 const DISTINCTIVE_BYTES_MIN: usize = 6;
 
 /// The variables that supplied a value to the command being run.
@@ -35,7 +36,8 @@ struct Variable {
 pub(super) fn parse<P: Parser>(argv: &[OsString]) -> Result<(P, Variables), (clap::Error, Option<String>)> {
     let overridden = overridden_variables(P::command(), argv, &value);
     let applies = |name: &OsStr| value(name).is_some() && overridden.iter().all(|other| other != name);
-    // A variable that is not set stays, so that the help shows it.
+    // Remove the ignored variables from the command's definition. A variable that is not set at all stays in it, so
+    // that the help shows the variable.
     let mut command = retain(P::command(), &|name| applies(name) || std::env::var_os(name).is_none());
     let matches = command
         .try_get_matches_from_mut(argv)

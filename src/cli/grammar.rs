@@ -67,7 +67,8 @@ pub(super) fn commands() -> Vec<(String, Command)> {
     found
 }
 
-/// Like [`commands`], without `server`, which SDKs prescribe, and `debug`, which is not a stable interface.
+/// Like [`commands`], without `server`, whose name the SDKs' test environments prescribe, and `debug`, which is not a
+/// stable interface.
 fn public_commands() -> Vec<(String, Command)> {
     commands()
         .into_iter()
@@ -141,7 +142,8 @@ fn a_flag_has_one_form() {
                     "{path}: -{short}"
                 );
             }
-            // Sources and destinations are of several kinds. `set` assigns to the names that other verbs select.
+            // These flags may take different kinds of values. Sources and destinations are of several kinds, and `set`
+            // takes a count where other verbs only select a limit.
             let is_free = ["from", "to", "max", "per-key", "key"].contains(&long);
             let value_name = if is_free { None } else { placeholder(arg) };
             let form = (arg.get_short(), value_name);

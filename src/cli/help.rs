@@ -125,7 +125,7 @@ Columns:
   SPARE   Number of voters that may still fail before the group loses its quorum
   BEHIND  Number of log entries by which the group's slowest replica lags its leader
   A dash means that there is no value, or that it is unknown.
-  Of more than 16 shards, only those that need attention are listed. `shard list` shows all.
+  With more than 16 shards, only those that need attention are listed. `shard list` shows all of them.
 
 Examples:
   bristlecone cluster status --watch
@@ -211,7 +211,7 @@ Examples:
 Exit codes:
   0  The cluster is balanced, or --dry-run, --freeze or --unfreeze succeeded
   1  The command failed
-  2  The cluster was not balanced at the timeout, or is frozen with steps left";
+  2  The cluster was not balanced at the timeout, or balancing is frozen and has steps left";
 
 pub(super) const CLUSTER_CONFIGURE: &str = "\
 Examples:
@@ -281,7 +281,7 @@ Columns:
 Exit codes:
   0  The upgrade can be finalized, or there is nothing to finalize
   1  The status could not be fetched
-  2  A member prevents finalizing";
+  2  The upgrade cannot be finalized, because a member is not ready";
 
 pub(super) const ARCHIVE_VERIFY: &str = "\
 Examples:

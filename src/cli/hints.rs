@@ -5,8 +5,9 @@ use clap::Command;
 
 const INSTALL: &str = "https://docs.temporal.io/cli#install";
 
-/// The commands of the `temporal` CLI. Each entry has the words that come first, the words that may follow them, and
-/// what the `temporal` CLI needs in front of both.
+/// The commands of the `temporal` CLI. Each entry has a first word (which may be empty), the words that may follow it,
+/// and the prefix that the `temporal` CLI needs. For example, our `namespace create` is `temporal operator namespace
+/// create`.
 const TEMPORAL: &[(&str, &str, &str)] = &[
     ("", "activity batch env operator schedule worker", ""),
     ("", "deployment", "worker "),
@@ -139,7 +140,8 @@ fn similar_commands(root: &Command, known: &[&str], unknown: &str) -> Vec<String
     found
 }
 
-/// Collects the outermost commands whose path contains `wanted`, in which words are enclosed in spaces.
+/// Collects the outermost commands whose path contains `wanted`. `wanted` must have a space before and after it, so
+/// that only whole words match.
 fn search(command: &Command, prefix: &str, wanted: &str, found: &mut Vec<String>) {
     for child in command.get_subcommands() {
         let path = format!("{prefix}{}", child.get_name());

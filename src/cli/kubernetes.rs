@@ -63,7 +63,12 @@ async fn fetch(args: &Args) -> anyhow::Result<Node> {
     let roots = Files::read([ca.as_path()])?.pem(&ca).authorities(unix_now())?;
     let token = read_file(&token).with_context(|| format!("cannot read {}", token.display()))?;
     let client = http_client(trusting(roots)?).no_proxy().timeout(TIMEOUT).build()?;
-    let url = node_url(args).ok_or_else(|| anyhow!("{:?} is not a host", args.host))?;
+    let url = node_url(args).ok_or_else(|| {
+        anyhow!(
+            "the API server's address {:?} is not a host name or an IP address",
+            args.host
+        )
+    })?;
     let response = client
         .get(url)
         .bearer_auth(token.trim())

@@ -123,7 +123,7 @@ enum Command {
     /// List task queues, and manage their concurrency limits.
     #[command(subcommand, after_help = help::TASK_QUEUE)]
     TaskQueue(task_queue::Command),
-    /// Limit running workflows, and restore deleted ones.
+    /// Limit how many workflows run at the same time, and restore deleted workflows.
     #[command(subcommand, after_help = help::WORKFLOW)]
     Workflow(workflow::Command),
     /// Show the usage of namespaces, and soft-delete or undelete them.

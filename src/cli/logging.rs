@@ -27,8 +27,8 @@ const QUIET: &str = "h2=warn,hyper=warn,hyper_util=warn,tonic=warn,tower=warn,op
                      openraft::replication::snapshot_transmitter=warn";
 
 /// openraft logs an error for every call that races with the shutdown of a Raft group, which is routine when a node
-/// stops or a replica moves. These modules log nothing else that matters: the caller gets the same error as a result,
-/// and a group that fails is reported through `Observer::fatal`.
+/// stops or a replica moves. These modules log nothing else that matters: the caller gets the same error as its return
+/// value, and a group that fails is reported through `Observer::fatal`.
 const STOPPED_GROUP: &str =
     "openraft::raft::raft_inner=off,openraft::raft::stream_append=off,openraft::core::heartbeat::worker=off";
 
@@ -58,7 +58,8 @@ pub(super) fn init(level: &str, format: LogFormat) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Builds the log filter for a `--log-level` value. Only `off` or a directive for their target silences audit records.
+/// Builds the log filter for a `--log-level` value. Audit records are silenced only by `off`, or by a directive for the
+/// audit target.
 pub(super) fn filter(level: &str) -> anyhow::Result<EnvFilter> {
     let name = level.to_ascii_lowercase();
     let directives = match name.as_str() {
@@ -69,7 +70,10 @@ pub(super) fn filter(level: &str) -> anyhow::Result<EnvFilter> {
             format!("{AUDIT_TARGET}=info,{level}")
         }
         // Reject any other word: the filter would read it as the name of an unknown module, and log nothing.
-        _ => anyhow::bail!("--log-level {level:?} is not trace, debug, info, warn, error, off or a filter directive"),
+        _ => anyhow::bail!(
+            "--log-level {level:?} is not valid; use trace, debug, info, warn, error, off (or never), or levels per \
+             module such as `warn,bristlecone_raft=debug`"
+        ),
     };
     EnvFilter::try_new(&directives).map_err(|error| anyhow::anyhow!("--log-level {level:?}: {error}"))
 }
@@ -84,7 +88,8 @@ fn log_panics() {
         let location = info.location().map(ToString::to_string).unwrap_or_default();
         let was_idle = stdio::stderr().is_idle();
         tracing::error!(location, thread = thread.name().unwrap_or_default(), %backtrace, "panic: {message}");
-        // A panic that cannot unwind aborts the process next, so wait for the line unless the log is backed up.
+        // A panic that cannot unwind aborts the process next, so wait for the line unless earlier lines are still
+        // waiting to be written.
         if was_idle {
             stdio::stderr().wait_until_idle(Instant::now() + PANIC_WAIT);
         }

@@ -9,7 +9,8 @@ use clap::{Arg, Command, CommandFactory};
 use super::{Cli, hints};
 
 const SEARCHED: [&str; 5] = ["ARCHITECTURE.md", "README.md", "docs", "scripts", "src"];
-/// The CLI reference is generated from the help texts, which are searched. The others have wrong commands on purpose.
+/// Files that are not searched. The CLI reference is generated from the help texts, which are searched instead. The
+/// other files have wrong commands on purpose.
 const SKIPPED: [&str; 3] = ["docs/reference/cli.md", "src/cli/hints.rs", "src/cli/mentions.rs"];
 /// Code spans that only begin like a command: names of trace spans and of warnings, and labels in formats.
 const NOT_COMMANDS: [&str; 12] = [
@@ -88,7 +89,8 @@ fn mentions<'a>(cli: &Command, line: &'a str) -> Vec<&'a str> {
         let before = &line[..at];
         let rest = &line[at + name.len()..];
         let quote = before.chars().next_back().filter(|c| "`'\"".contains(*c));
-        // In these places, the name may also be that of a user, a package or a Helm release.
+        // In these places, the name may also be that of a user, a package or a Helm release. So it counts only if one
+        // of our commands follows.
         let is_inline = before.ends_with([' ', '(', '"']) && first_command(rest).is_some();
         if before.ends_with(['`', '\'']) || before.trim().is_empty() || is_inline {
             found.push(until_end(rest, quote));
@@ -105,7 +107,7 @@ fn mentions<'a>(cli: &Command, line: &'a str) -> Vec<&'a str> {
             .filter(|span| first_command(span).is_some())
             .map(|span| until_end(span, None)),
     );
-    // So do the commands of a problem in the cluster's status.
+    // The commands that the cluster's status suggests for a problem also leave out the program's name.
     for opening in [".command(\"", ".command(format_args!(\""] {
         found.extend(line.split(opening).skip(1).map(|rest| until_end(rest, Some('"'))));
     }
@@ -120,7 +122,8 @@ fn until_end(text: &str, quote: Option<char>) -> &str {
     &text[..ends.min().unwrap_or(text.len())]
 }
 
-/// Returns what is wrong with a command. One of the `temporal` CLI is accepted, because spans omit that name too.
+/// Returns what is wrong with a command. A command of the `temporal` CLI is accepted, because code spans leave out that
+/// program's name too.
 fn problem(cli: &Command, mention: &str) -> Option<String> {
     let words: Vec<&str> = mention
         .split_whitespace()

@@ -11,7 +11,8 @@ use bristlecone_base::stdio;
 
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
-/// Selects the format of messages. This reads the raw arguments, so that it also applies to the errors in them.
+/// Selects the format of messages. This reads the raw arguments, so that the format also applies to errors in parsing
+/// them.
 pub(super) fn select_format(arguments: &[&str]) {
     IS_JSON.store(asks_for_json(arguments), Ordering::Relaxed);
 }

@@ -21,7 +21,7 @@ use super::connection;
 #[derive(Debug, Clone, Copy)]
 struct Side<'a> {
     arg: &'a Arg,
-    /// The value with which a boolean flag conflicts. `None` if any use of the flag does.
+    /// The value with which a boolean flag conflicts. `None` if any use of the flag conflicts.
     only_if: Option<bool>,
 }
 

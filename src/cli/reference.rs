@@ -83,7 +83,8 @@ const SHARED: &[Shared] = &[
 /// A set of options that several commands have.
 struct Shared {
     title: &'static str,
-    /// The set consists of the options that all of these commands have, and that start with one of the prefixes.
+    /// The commands that define the set. It consists of the options that all of these commands have, and that start
+    /// with one of the prefixes.
     commands: &'static [&'static str],
     prefixes: &'static [&'static str],
     /// The text to show instead of the options, if another page lists them.
@@ -308,7 +309,8 @@ fn command_section(command: &Described, sets: &[(&Shared, Vec<String>)]) -> Stri
 
 /// Returns the table row for a flag of `start`.
 ///
-/// These flags have no clap defaults, which would override the file. Their help ends with `[default: ...]` instead.
+/// These flags have no clap defaults, because a default would override the configuration file. Their help ends with
+/// `[default: ...]` instead.
 fn setting_row(arg: &Arg) -> String {
     let flag = arg.get_long().expect("every setting has a long flag");
     let variable = arg

@@ -1,4 +1,7 @@
 //! `bristlecone retention`: shows and changes how long a namespace keeps closed runs.
+//!
+//! An *outcome* is the status with which a run closed, and each outcome can have its own retention, which is stored in
+//! the namespace's data. A shorter retention deletes no runs during a *grace period*, unless it is confirmed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +27,7 @@ use crate::output::{print_json, print_line, quoted};
 use crate::task_queue::Scope;
 use crate::{Outcome, duration};
 
-/// Includes the server's searches for the runs that a change deletes.
+/// The timeout of a preview, in which the server searches for the runs that a change would delete.
 const PREVIEW_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Subcommand)]
@@ -40,6 +43,9 @@ pub(super) enum Command {
     /// retention are deleted permanently.
     Set(SetArgs),
     /// Reset outcomes to the namespace's default retention. Requires the namespace's admin role.
+    ///
+    /// If the default is shorter, this deletes runs in the same way as `retention set`, and asks for confirmation
+    /// first.
     Unset(UnsetArgs),
     /// Undo the retention changes that are still in their grace period, so that they delete no runs. Requires the
     /// namespace's admin role.
@@ -96,6 +102,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
                 change.scope
             }
             Command::Unset(UnsetArgs { outcomes, change }) => {
+                // An empty value makes the outcome use the default retention again.
                 let data = outcomes
                     .iter()
                     .map(|outcome| (format!("{KEY_PREFIX}{outcome}"), String::new()));
@@ -182,7 +189,7 @@ async fn set(args: &ChangeArgs, data: BTreeMap<String, String>, default: Option<
     .await
 }
 
-/// Shows what a change deletes. If that is nothing or the user accepts it, makes the change without a grace period.
+/// Shows what a change deletes. If it deletes nothing, or the user agrees, makes the change without a grace period.
 async fn apply(
     args: &ChangeArgs,
     request: PreviewRetentionRequest,

@@ -74,11 +74,12 @@ pub(super) fn run(rows: &Rows) -> anyhow::Result<Outcome> {
     Ok(Outcome::Done)
 }
 
-/// Counts rows by table. Run and history keys contain no namespace, so a namespace filter cannot select them. Those
-/// without a visibility record are therefore counted separately.
+/// Counts rows by table. Run and history keys contain no namespace, so a namespace filter cannot select them. The rows
+/// of runs without a visibility record (*orphans*) are therefore counted separately.
 fn count(store: &(impl Read + ?Sized), namespace: Option<&str>) -> anyhow::Result<BTreeMap<&'static str, u64>> {
     let mut counts: BTreeMap<&'static str, u64> = BTreeMap::new();
-    // The rows of each run of the current slot. They sort before its visibility record.
+    // The row count of each run in the current slot. A run's rows sort before its visibility record, so the runs that
+    // remain at the end of a slot are orphans.
     let mut runs = BTreeMap::<String, u64>::new();
     let mut current_slot = 0;
     let mut orphans = 0;

@@ -1,4 +1,5 @@
-//! Runs a node until it receives a signal, is removed from the cluster, or fails.
+//! Runs a node until it receives a signal, is removed from the cluster, or fails. Also creates the async runtime for
+//! every command.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -50,7 +51,8 @@ pub(super) async fn node(
         }
         server.ended().await
     };
-    // Run the supervisor on the main thread, so that a slow disk during startup blocks no worker, and thus no probe.
+    // Run the supervisor on the main thread, so that a slow disk during startup blocks no runtime worker, and so does
+    // not delay the health probes.
     let supervisor = async {
         supervisor.await;
         std::future::pending().await

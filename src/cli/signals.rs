@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! `start` and `start-dev` begin by installing a handler for every catchable signal that would terminate or suspend the
-//! process by default. Faults such as SIGSEGV and SIGABRT keep their default action, and Rust ignores SIGPIPE.
+//! process by default. The exception is SIGTSTP (Ctrl-Z), which only `start` ignores. Faults such as SIGSEGV and
+//! SIGABRT keep their default action, and Rust ignores SIGPIPE.
 
 use std::sync::Arc;
 
@@ -62,7 +63,8 @@ impl Signals {
                     tracing::warn!("SIGINT while stopping: exiting immediately");
                     bristlecone_base::stdio::exit(INTERRUPTED);
                 } else {
-                    // Supervisors repeat SIGTERM, or send it both to the process and to its group.
+                    // Supervisors repeat SIGTERM, or send it both to the process and to its group, so only SIGINT
+                    // forces an exit.
                     tracing::info!(signal = name, "already stopping");
                 }
             })?;
@@ -72,7 +74,8 @@ impl Signals {
         for (signal, name) in IGNORED.iter().chain(platform::OWN_SIGNALS) {
             ignore(*signal, name)?;
         }
-        // Real-time signals. The C library may reserve some, which then cannot be caught.
+        // Ignore the real-time signals: Tokio's handler stays installed after its stream is dropped. Errors are
+        // expected, because the C library may reserve some of these signals.
         for number in platform::REAL_TIME_SIGNALS {
             drop(unix::signal(SignalKind::from_raw(number)));
         }
@@ -106,7 +109,7 @@ impl Signals {
     }
 }
 
-/// Logs only the first occurrence: writing the log may itself raise SIGXFSZ or SIGTTOU.
+/// Ignores a signal. Logs only the first occurrence, because writing the log may itself raise SIGXFSZ or SIGTTOU.
 fn ignore(signal: Signal, name: &'static str) -> anyhow::Result<()> {
     let mut is_logged = false;
     on(signal, move || {

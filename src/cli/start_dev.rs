@@ -107,7 +107,7 @@ pub(super) struct Args {
     /// Skip time whenever all workflows are idle, without waiting for an SDK's test environment to unlock the clock.
     #[arg(long, conflicts_with = "db_filename")]
     enable_time_skipping: bool,
-    /// Log level: debug, info, warn, error, never, or a list of filter directives.
+    /// Log level: debug, info, warn, error, never, or levels per module such as `warn,bristlecone_raft=debug`.
     #[arg(long, default_value = "warn", value_name = "LEVEL")]
     log_level: String,
     /// Log format.
@@ -192,7 +192,8 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
             replication_factor: 1,
         },
     };
-    // A shard's time never goes back, so skipping would leave persistent data in the future.
+    // A shard's time never goes back, so skipping time would leave persistent data in the future. Only an in-memory
+    // server therefore gets the test service, which skips time.
     let clock = if args.enable_time_skipping {
         TestService::Unlocked
     } else {
@@ -225,7 +226,8 @@ fn config(args: Args) -> anyhow::Result<NodeConfig> {
     if let Some(address) = config.http_listen.filter(|address| address.port() != 0) {
         config.settings.core.nexus.callback_template = callback_template(address, config.tls.is_some());
     }
-    // Python's test environment for time skipping passes no settings.
+    // Allow requests to set time skipping for a single workflow or schedule, because Python's test environment for time
+    // skipping passes no settings. This is separate from the test service above, which skips the whole server's time.
     config.settings.core.time_skipping_enabled = true;
     config.settings.core.schedule_time_skipping_enabled = true;
     config::apply(&mut config.settings, &args.dynamic_config_value)?;
@@ -246,6 +248,7 @@ fn console(args: &Args) -> anyhow::Result<Option<ConsoleOptions>> {
         );
         return Ok(None);
     }
+    // Port 0 selects a free port.
     let default = if args.port == 0 {
         0
     } else {
@@ -278,8 +281,8 @@ fn callback_template(mut address: SocketAddr, has_tls: bool) -> String {
     format!("{scheme}://{address}/namespaces/{{{{.NamespaceName}}}}/nexus/callback")
 }
 
-/// Returns the banner's line for a console that is bound to `address`. The line explains why if that is not the default
-/// port.
+/// Returns the banner's line for a console that is bound to `address`. If the console had to use another port than the
+/// default, the line says why.
 fn ui_line(console: &ConsoleOptions, address: SocketAddr, has_tls: bool) -> String {
     let note = match console.listen.port() {
         wanted if wanted == address.port() || !console.may_use_free_port => String::new(),
@@ -362,7 +365,8 @@ pub(super) fn drop_unknown(argv: Vec<OsString>) -> Vec<OsString> {
                     kept.extend(rest.next());
                 }
             }
-            // Ignoring a misspelled flag of this kind would leave the server less protected than intended.
+            // Ignoring a misspelled flag of this kind would leave the server less protected than intended. So keep it,
+            // and let clap reject it.
             None if SECURITY_PREFIXES.iter().any(|prefix| text.starts_with(prefix)) => kept.push(word),
             None if matches!(text.as_str(), "--help" | "-h") => kept.push(word),
             None => {

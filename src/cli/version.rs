@@ -1,4 +1,5 @@
-//! `bristlecone version`: prints the version, the commit and the kind of build.
+//! `bristlecone version`: prints the version, the commit and the kind of build. A *quick* build compiles faster than a
+//! release build, but runs slower.
 
 use std::sync::LazyLock;
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bristlecone_proto::Required;
 use bristlecone_proto::admin::CheckVisibilityRequest;
 use bristlecone_proto::node::VisibilityFaults;
 use bristlecone_storage::state::keys::SLOTS;
@@ -48,7 +49,8 @@ async fn check(args: Args, rebuild: bool) -> anyhow::Result<Outcome> {
     let mut slot = 0;
     let mut unfinished = Vec::new();
     while slot < u32::from(SLOTS) || !unfinished.is_empty() {
-        // A check can outlast the maximum age of a connection, and the client fails the first call after GOAWAY.
+        // A check can outlast the maximum age of a connection, and the client fails the first call after the server's
+        // GOAWAY. So open a new connection for each request.
         let mut admin = args.target.connect(CHECK_TIMEOUT).await?;
         let namespace = args.namespace.clone().unwrap_or_default();
         let request = with_deadline(
@@ -68,8 +70,8 @@ async fn check(args: Args, rebuild: bool) -> anyhow::Result<Outcome> {
         slot = checked.next_slot;
         unfinished = checked.unfinished;
         for check in checked.slots {
-            add(&mut found, &check.found.unwrap_or_default());
-            add(&mut left, &check.left.unwrap_or_default());
+            add(&mut found, &check.found.required("VisibilityReport.found")?);
+            add(&mut left, &check.left.required("VisibilityReport.left")?);
         }
         bar.set_position(slot.into());
     }

@@ -1,4 +1,6 @@
 //! Settings for online backups.
+//!
+//! To take a restore point, a backup briefly pauses all writes, which is called closing the *gate*.
 
 use std::time::Duration;
 
@@ -15,7 +17,8 @@ pub struct BackupSettings {
     pub point_interval_ms: i64,
     /// The most milliseconds for which a restore point may delay writes (`bristlecone.backupGateTimeout`).
     pub gate_timeout_ms: i64,
-    /// The most log that a node keeps because it is not stored yet (`bristlecone.backupMaxUnshippedBytes`).
+    /// The most bytes of Raft log that a node keeps because the backup has not stored them yet
+    /// (`bristlecone.backupMaxUnshippedBytes`).
     pub unshipped_bytes_max: u64,
     /// The rate at which a node reads rows for a base, or 0 for no limit (`bristlecone.backupBaseBytesPerSecond`).
     pub base_bytes_per_second: u64,

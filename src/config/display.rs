@@ -58,7 +58,7 @@ pub(super) fn addresses(allowed: &[CallbackAddress]) -> String {
     allowed.iter().map(entry).collect::<Value>().to_string()
 }
 
-/// Writes the JSON by hand to get a fixed field order, and spaces at which a table cell can wrap.
+/// Writes the JSON by hand to get a fixed field order, and spaces at which the configuration reference can wrap it.
 pub(super) fn retry_defaults(defaults: &RetryDefaults) -> String {
     format!(
         "{{\"InitialIntervalInSeconds\": {}, \"MaximumIntervalCoefficient\": {}, \"BackoffCoefficient\": {}, \

@@ -145,7 +145,7 @@ impl Reader {
             .enumerate()
             .map(|(index, field)| (index, field, names::classify(&field.name)))
             .collect();
-        // A key's canonical name wins over an alias.
+        // A key's canonical name wins over an alias. The first entry wins, so handle the aliases last.
         keys.sort_by_key(|(.., kind)| matches!(kind, KeyKind::Alias(_)));
         for (index, field, kind) in keys {
             self.name = field.name.to_string();
@@ -283,7 +283,8 @@ impl Reader {
             Err(error) => return self.warn(line, format_args!("entry ignored: {}", error.root_cause())),
         };
         if let Some(first) = self.accepted_lines.get(&(key.name, constraints.clone())).copied() {
-            // A file that is shared by several Temporal releases may set both a key and its alias.
+            // A file that is shared by several Temporal releases may set both a key and its alias, so that is only a
+            // note.
             let severity = if key.name.eq_ignore_ascii_case(&self.name) {
                 Severity::Warning
             } else {

@@ -4,6 +4,6 @@
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct HttpSettings {
     /// Patterns for the `Host` header, in which `*` matches any characters (`frontend.httpAllowedHosts`). If there are
-    /// none, only a loopback port without TLS and authorization restricts the host.
+    /// none, any host is accepted, except on a loopback port that has neither TLS nor authorization.
     pub allowed_hosts: Vec<String>,
 }

@@ -1,4 +1,5 @@
-//! The table of supported keys, with the scope of each key and the setting that it changes.
+//! The table of supported keys, with the scope of each key and the setting that it changes. It also applies the `--set`
+//! values of the command line.
 
 use std::str::FromStr;
 

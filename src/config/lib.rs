@@ -85,7 +85,7 @@ pub struct Settings {
     pub quotas: QuotaSettings,
 }
 
-/// What a namespace may use in the whole cluster. `usize::MAX` is no limit.
+/// What a namespace may use in the whole cluster. `usize::MAX` means no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QuotaSettings {
     /// Bytes of histories and state (`bristlecone.maxStoredBytes`).
@@ -95,7 +95,7 @@ pub struct QuotaSettings {
 }
 
 impl QuotaSettings {
-    /// Returns the quotas in the form of usage.
+    /// Returns the quotas as a [`Usage`], so that they can be compared with what a namespace uses.
     pub fn limits(self) -> Usage {
         let signed = |max: usize| i64::try_from(max).unwrap_or(i64::MAX);
         Usage {
@@ -135,9 +135,9 @@ impl Default for ClosedRunSettings {
 /// Grace periods in milliseconds, or 0 for none. The metadata leader reads them when a period begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GraceSettings {
-    /// How long no timeout fires after a hold or an undeletion (`bristlecone.resumeGracePeriod`).
+    /// How long timeouts are postponed after a hold or an undeletion (`bristlecone.resumeGracePeriod`).
     pub resume_ms: i64,
-    /// How long a shortened retention deletes nothing more (`bristlecone.retentionGracePeriod`).
+    /// How long the former retention still applies after it is shortened (`bristlecone.retentionGracePeriod`).
     pub retention_ms: i64,
 }
 
@@ -153,8 +153,8 @@ impl Default for GraceSettings {
 /// Settings for the checks that lead to self-repair.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RepairSettings {
-    /// How often all rows are scrubbed and compared between replicas, in milliseconds, or 0 for never
-    /// (`bristlecone.replicaCheckInterval`).
+    /// How often all rows are scrubbed (read to verify their checksums) and compared between replicas, in milliseconds,
+    /// or 0 for never (`bristlecone.replicaCheckInterval`).
     pub check_interval_ms: i64,
 }
 
@@ -207,7 +207,8 @@ pub struct FrontendSettings {
     pub poller_history_ms: i64,
     /// Long-poll timeout for history events (`history.longPollExpirationInterval`).
     pub history_wait_ms: i64,
-    /// The longest wait for a result by a client that is built on the Core SDK.
+    /// The longest wait for a result by a client that is built on the Core SDK
+    /// (`bristlecone.coreSdkLongPollTimeout`).
     pub core_sdk_wait_ms: i64,
     /// Long-poll timeout for standalone activities (`activity.longPollTimeout`).
     pub activity_wait_ms: i64,
@@ -429,11 +430,11 @@ struct Snapshot {
     global: Arc<Settings>,
     namespaces: HashMap<String, Arc<Settings>>,
     queues: QueueEntries,
-    /// The entries that have a destination constraint. Later entries override earlier ones.
+    /// The entries that have a destination constraint, sorted so that the entry that wins comes last.
     destinations: Vec<Entry>,
 }
 
-/// The entries that have a task queue constraint, by queue name. Later entries override earlier ones.
+/// The entries that have a task queue constraint, by queue name, sorted so that the entry that wins comes last.
 type QueueEntries = HashMap<String, Vec<Entry>>;
 
 impl DynamicConfig {
@@ -512,7 +513,7 @@ impl DynamicConfig {
     fn install(&self, file: &File) -> anyhow::Result<()> {
         let next = Arc::new(build_snapshot(&self.base, file));
         next.check_memory(self.memory_limit)?;
-        // Compare and free the old settings outside the lock, because every request takes it.
+        // Compare and free the old settings outside the lock, because every request takes that lock.
         let previous = std::mem::replace(&mut *self.current.write(), Arc::clone(&next));
         if previous != next {
             tracing::info!("the dynamic configuration has changed");
@@ -549,8 +550,8 @@ pub fn check_file(path: &Path) -> Vec<Problem> {
     }
 }
 
-/// Returns the error for a node with `memory_limit` bytes whose `--set` values and files have too high a payload limit.
-/// It leaves other problems to [`set_all`] and [`check_file`].
+/// Returns an error if the `--set` values or any of the files set a payload limit that is too high for a node with
+/// `memory_limit` bytes. It leaves other problems to [`set_all`] and [`check_file`].
 pub fn check_memory(set: &[Setting], files: &[PathBuf], memory_limit: usize) -> Option<Problem> {
     let mut base = Settings::default();
     set_all(&mut base, set);
@@ -572,6 +573,7 @@ fn build_snapshot(base: &Settings, file: &File) -> Snapshot {
     let mut global = base.clone();
     let mut by_namespace: HashMap<&str, Vec<&Entry>> = HashMap::new();
     let mut queues = QueueEntries::new();
+    // Reverse the entries, so that the first in the file is applied last and wins.
     let (mut destinations, others): (Vec<_>, Vec<_>) = file
         .entries
         .iter()

@@ -1,4 +1,5 @@
-//! Classifies key names as supported settings, aliases, always-on features, or keys without effect.
+//! Classifies key names as supported settings, aliases, always-on features, or keys without effect. The parsers of the
+//! dynamic configuration file and of `--set` use this to tell the operator what each key does.
 
 use serde_json::Value;
 

@@ -34,7 +34,8 @@ pub struct OutboundSettings {
     pub callback_expiration_ms: i64,
     /// Maximum concurrent calls to one destination (`history.outboundQueue.groupLimiter.concurrency`).
     pub destination_calls_max: usize,
-    /// Maximum calls per second to one destination, or 0 (`history.outboundQueue.hostScheduler.maxTaskRPS`).
+    /// Maximum calls per second to one destination, or 0 for no limit
+    /// (`history.outboundQueue.hostScheduler.maxTaskRPS`).
     pub destination_rps: f64,
     /// Maximum concurrent calls of a namespace (`bristlecone.outboundNamespaceConcurrency`).
     pub namespace_calls_max: usize,
@@ -163,7 +164,7 @@ pub(super) mod display {
         )
     }
 
-    /// Writes spaces at which a table cell can wrap.
+    /// Writes spaces at which the configuration reference can wrap the list.
     pub fn networks(networks: &[IpNet]) -> String {
         format!(
             "[{}]",

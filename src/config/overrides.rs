@@ -1,4 +1,5 @@
-//! Lists the settings that are in effect and differ from their defaults.
+//! Lists the settings that are in effect and differ from their defaults. `bristlecone doctor` compares these lists
+//! between nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -167,7 +167,7 @@ pub(super) fn schedule_limits(limits: &mut ScheduleLimits, value: &Value) -> any
         };
         set.with_context(|| name.clone())?;
     }
-    // In Temporal, 0 means no limit.
+    // In Temporal, 0 means no limit. Here, 0 and any larger value than our maximum become that maximum.
     if !(1..=BUFFER_MAX).contains(&given.buffer_max) {
         given.buffer_max = BUFFER_MAX;
     }

@@ -56,7 +56,7 @@ impl DynamicConfig {
     pub fn from_file(base: Settings, path: PathBuf) -> anyhow::Result<Self> {
         let text = read_file(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let current = RwLock::new(Arc::new(build_snapshot(&base, &parse(&path, &text)?)));
-        // A pipe, such as a shell's `<(command)`, can be read only once.
+        // A pipe, such as a shell's `<(command)`, can be read only once, so it is not watched.
         let file = (!is_special(&path)).then(|| Source {
             path,
             initial: Ok(text.into()),

@@ -1,4 +1,5 @@
-//! Parses YAML the way Temporal's parser (go-yaml v3) does, and keeps line numbers.
+//! Parses YAML the way Temporal's parser (go-yaml v3) does, and keeps line numbers. `file.rs` uses it for the dynamic
+//! configuration file.
 //!
 //! go-yaml extends the YAML 1.2 core schema with merge keys (`<<`), `_` in numbers, and octal numbers with a leading
 //! zero. It reads only the first document. `saphyr_parser` handles the syntax; this module builds the tree.
@@ -236,6 +237,7 @@ impl Builder {
         if self.open.len() + node.depth > DEPTH_MAX {
             return Err(TOO_DEEP);
         }
+        // The parser reports a node without an anchor as anchor 0.
         if anchor != 0 {
             self.anchors.insert(anchor, node.clone());
         }

@@ -1,5 +1,7 @@
 //! Builds this node's status report, and fetches the reports of other members.
 //!
+//! A node is *stalled* while its timers or syncs are late.
+//!
 //! The admin service, the peer service and the reconciler all use [`ClusterControl`] for this. It also transfers the
 //! leadership of a local group, because the status must list each transfer for as long as it is in progress.
 
@@ -41,7 +43,7 @@ pub use reports::{RETURN_GRACE, Reports};
 
 /// How long a leadership transfer waits for the shard to commit its last batch.
 const LAST_BATCH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same on a stalled node, whose shards serve no requests until they are transferred.
+/// Replaces [`LAST_BATCH_TIMEOUT`] on a stalled node, whose shards serve no requests until they are transferred.
 const STALLED_BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The identity and addresses of this node.
@@ -199,6 +201,7 @@ impl ClusterControl {
             return Ok(self.serve_status(request));
         }
         let request = Request {
+            // `call` fills in the timeout.
             timeout_ms: 0,
             trace: None,
             kind: Some(request::Kind::Status(request)),
@@ -286,6 +289,8 @@ impl ClusterControl {
             disk_bytes: disk.size(),
             memory_limit_bytes: memory.as_ref().map_or(0, |memory| memory.plan.limit as u64),
             is_under_memory_pressure: memory.as_ref().is_some_and(|memory| memory.is_under_pressure()),
+            // The offset says how far the peers are ahead in nanoseconds. The status says how far this node is ahead,
+            // in microseconds.
             clock_offset_us: clocks.median_offset().map(|ahead| ahead / -1_000),
             client_certificate_warnings: tls.as_ref().map(ServerTls::client_warnings).unwrap_or_default(),
             audit_failure: self.health.audit_failure(),
@@ -419,7 +424,8 @@ impl ClusterControl {
 
         let _announced = self.announce_transfer(to);
         let transfer = async {
-            // Keep serving until the target is reachable.
+            // Check that replication to the target works before pausing, so that the shard keeps serving if it does
+            // not.
             group.wait_following(to).await?;
             let shard = if group_id == META_GROUP {
                 None
@@ -447,9 +453,9 @@ impl ClusterControl {
     }
 }
 
-/// Estimates the size of a replica from the usage `counts` of all local ones, which are before compression. The store
-/// cannot report that size, because its blob files mix all slots. If `disk_bytes` exceeds the sum of the counts, the
-/// difference is space that has not been reclaimed yet, and is ignored.
+/// Estimates the size of a replica on disk, as its share of `disk_bytes`. `counts` has the stored bytes of each local
+/// replica before compression. The store cannot report that size, because its blob files mix all slots. If `disk_bytes`
+/// exceeds the sum of the counts, the difference is space that has not been reclaimed yet, and is ignored.
 fn size_on_disk(group_id: u64, counts: &BTreeMap<u64, u64>, disk_bytes: u64) -> u64 {
     let own = counts.get(&group_id).copied().unwrap_or(0);
     let all: u128 = counts.values().copied().map(u128::from).sum();

@@ -1,5 +1,5 @@
-//! Loads entities and runs from their stored rows. Shards use it to fill their caches. Audits, exports and restores use
-//! it to read an entity without involving its shard's actor.
+//! Loads entities and runs from their stored rows. Shards use it to fill their caches. Checks of the visibility index,
+//! exports and restores use it to read an entity without involving its shard's actor.
 //!
 //! # Contract
 //! The storage key of a run contains only its slot and run id, and a slot is shared by all namespaces. A run id from a
@@ -227,7 +227,8 @@ pub fn indexed_workflow_id(
 
 /// Logs and counts a row that cannot be decoded. Returns a description for callers and operators.
 pub fn report_undecodable(table: &'static str, error: &DecodeError) -> String {
-    // The full message names every enclosing field, which runs to kilobytes for a too deeply nested value.
+    // The full message names every enclosing field, which runs to kilobytes for a too deeply nested value. So keep only
+    // its last part.
     let text = error.to_string();
     let cause = text.rsplit(": ").next().unwrap_or_default();
     report_cause(table, cause)
@@ -348,7 +349,8 @@ fn checked(table: &'static str, decoded: Result<Row, DecodeError>) -> Result<Row
     }
 }
 
-/// Decodes a receipt, and checks that the reply inside it can be decoded too.
+/// Decodes a receipt (the stored reply to another entity's message), and checks that the reply inside it can be decoded
+/// too.
 fn receipt(value: Bytes) -> Result<record::Receipt, DecodeError> {
     let receipt = record::Receipt::decode(value)?;
     Reply::decode(receipt.reply.clone())?;

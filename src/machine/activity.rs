@@ -93,7 +93,8 @@ fn find(draft: &Draft<'_>, activity: Option<&ActivityRef>, identity: &str) -> Re
         // After a start is undone, the next start has the same attempt number. Compare the start times as well, so that
         // the token of the undone start is rejected.
         let same_start = target.started_time.is_none() || target.started_time == activity.started_time;
-        // Anyone can make up an unsigned token, so it is good only for the attempt that had started at the source.
+        // A token that Temporal issued before a migration is unsigned, so anyone can make one up. It is therefore
+        // accepted only for the attempt that had already started in Temporal.
         let is_trusted =
             !target.is_imported || (is_started(&activity) && activity.imported_start == activity.started_time);
         if target.attempt != activity.attempt || !same_start || !is_trusted {

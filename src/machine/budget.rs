@@ -9,7 +9,7 @@
 //! such as a workflow task completion. For that work, the number of items in the input is limited, and the
 //! time taken is linear in the input. `docs/reference/limits.md` lists the limits for users.
 
-/// Maximum number of timers and activity timeouts that a single wake handles.
+/// Maximum number of timers and activity timeouts that one step handles when the entity's deadline is due.
 pub const DUE_PER_STEP_MAX: usize = 1_000;
 /// Maximum number of commands in one workflow task completion. Equal to the default history event limit.
 pub const COMMANDS_MAX: usize = 51_200;
@@ -17,7 +17,7 @@ pub const COMMANDS_MAX: usize = 51_200;
 /// 2,000 updates.
 pub const MESSAGES_MAX: usize = 4_000;
 
-/// Maximum number of events in one chunk of a staged run, unless it takes more to end a batch.
+/// Maximum number of events in one chunk of a staged run. A chunk may exceed this to avoid splitting an event batch.
 pub const CHUNK_EVENTS_MAX: usize = 1_024;
 /// Maximum number of post-reset operations in one reset.
 pub const RESET_OPERATIONS_MAX: usize = 100;

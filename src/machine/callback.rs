@@ -1,7 +1,8 @@
 //! Completion callbacks of workflows, updates, standalone activities and standalone Nexus operations.
 //!
-//! A callback is a request that the server sends to report an outcome. This module tracks each callback's state, and a
-//! background job on the shard's leader makes the calls.
+//! A callback is a request that the server sends to report an outcome. A callback is on *standby* until the outcome is
+//! known, and then *due* until its delivery ends. This module tracks each callback's state, and a background job on the
+//! shard's leader makes the calls.
 //!
 //! # Contract
 //! | State | Stored in | Trigger | Next state |
@@ -98,7 +99,8 @@ pub(crate) fn attempted(mut draft: Draft<'_>, input: &CallbackAttempted) -> Step
             let state = due.call.unwrap_or_default();
             let backoff = draft.ctx().limits.callbacks.backoff();
             due.call = Some(calls::retried(&mut draft, &state, failure(message, false), backoff));
-            // The end of the step updates the reasons why a changed run is stuck.
+            // The end of a step recomputes why a run is stuck (`stuck.rs`), but only for the runs that the step has
+            // changed. So mark the run as changed.
             if due.call.as_ref().is_some_and(stuck::is_failing) && draft.get(&input.run_id).is_some() {
                 draft.begin_quietly(&input.run_id);
             }
@@ -112,7 +114,8 @@ pub(crate) fn attempted(mut draft: Draft<'_>, input: &CallbackAttempted) -> Step
     draft.finish(reply::done())
 }
 
-/// Records which of an imported run's callbacks for its close have finished, according to those that are `known`.
+/// Records which of an imported run's close callbacks have finished. `known` has the states that the run's source
+/// reported.
 pub(crate) fn import_finished(run: &mut Run, known: &[record::Callback]) {
     fn target(row: &record::Callback) -> Option<&callback::Variant> {
         row.callback.as_ref()?.variant.as_ref()
@@ -160,7 +163,8 @@ fn registered(run: &Run) -> impl Iterator<Item = (i64, record::Callback)> {
         state: CallbackState::Standby.into(),
         ..record::Callback::default()
     });
-    // Temporal's schedules learn of a close through a callback, which an imported run still has. Ours need none.
+    // Temporal's schedules learn of a close through an internal callback, which an imported run still has. Our
+    // schedules get an outbox message instead, so that callback is skipped.
     let is_scheduled = run.head.scheduled_by.is_some();
     (0..)
         .zip(rows)

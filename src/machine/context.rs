@@ -25,7 +25,8 @@ use crate::versioning::Route;
 /// Everything that a step reads besides the entity and the input.
 #[derive(Debug, Clone)]
 pub struct StepContext<'a> {
-    /// The shard's current time, which never moves backwards. Events and a run's state use `Draft::now` instead.
+    /// The shard's current time, which never moves backwards. Events and a run's state use `Draft::now` instead, which
+    /// adds the time that the run has skipped.
     pub now: RealTime,
     /// Fresh random bits for this input. Every id that the step generates is derived from them.
     pub seed: u128,
@@ -42,8 +43,9 @@ pub struct StepContext<'a> {
     pub schedule_starts_max: usize,
     /// The shard's feature level, which never decreases. The step must not create rows or messages of a higher level.
     pub feature_level: u32,
-    /// Part of the request ids that workflows generate. It changes when a cluster is restored from shards of different
-    /// ages, because a receiver may then know an id that its sender is about to use for another request.
+    /// Part of the request ids that workflows generate. It changes when a recovery brings shards back to different
+    /// points in time. Otherwise a workflow on an older shard could reuse a request id that the receiver has already
+    /// seen, and the receiver would drop the new request as a duplicate.
     pub request_id_version: u64,
 }
 
@@ -53,7 +55,8 @@ impl StepContext<'_> {
         self.feature_level >= feature.level()
     }
 
-    /// Returns the end of the grace period after a hold, if the step is within it. No timeout may fire until then.
+    /// Returns the end of the grace period that follows a hold, if the step is within that period. No timeout may fire
+    /// until then.
     pub fn timeouts_postponed_until(&self) -> Option<RealTime> {
         self.namespaces.timeouts_postponed_until(&self.namespace.id, self.now)
     }
@@ -66,7 +69,8 @@ pub trait NamespaceLookup: core::fmt::Debug {
 
     /// Called when the step rejects or drops something because the namespace does not define it. The shard's copy of
     /// the metadata may be stale, so the shard uses the result of such a step only if it knows that its copy is
-    /// current.
+    /// current. A step also calls this before a decision that stale metadata could get wrong, such as moving a run to
+    /// another deployment version.
     fn note_missing(&self) {}
 
     /// Returns the time before which no timeout of the namespace fires, if that is after `now`.
@@ -96,12 +100,13 @@ pub trait NamespaceLookup: core::fmt::Debug {
     }
 
     /// Returns whether an activity task queue has a concurrency limit, or a rate limit that an operator has set. Only
-    /// its broker may then start attempts.
+    /// the queue's broker may then start attempts, so no activity starts eagerly.
     fn has_dispatch_limit(&self, _namespace_id: &str, _task_queue: &str) -> bool {
         false
     }
 
-    /// Returns whether another attempt of this activity task queue, version and worker should get a `busy_version`.
+    /// Returns whether to mark another attempt of this activity task queue, version and worker as a *silent attempt*.
+    /// The mark shows that the queue has a worker, even while that worker is too busy to poll (`activity/silent.rs`).
     fn wants_silent_attempt(&self, _namespace_id: &str, _task_queue: &str, _version: &str, _worker: &str) -> bool {
         false
     }
@@ -122,11 +127,12 @@ pub trait NamespaceLookup: core::fmt::Debug {
         None
     }
 
-    /// Decodes the input of an operation on the system endpoint. A server overrides this, because it has the API's
-    /// descriptors, which it needs to parse JSON and to reject a message that would take too much memory.
+    /// Decodes the input of an operation on Temporal's built-in Nexus endpoint (`nexus/system.rs`). The server
+    /// overrides this default, because parsing JSON and rejecting a message that would take too much memory both need
+    /// the API's descriptors, which this crate does not have.
     ///
     /// # Errors
-    /// Returns the reason why `data` is not such a request.
+    /// Returns the reason why `data` is not a valid SignalWithStart request.
     fn decode_system_input(
         &self,
         data: &Bytes,
@@ -150,7 +156,7 @@ pub struct Namespace {
     pub bad_binaries: BTreeMap<String, String>,
     /// The `IndexedValueType` of each custom search attribute, by name.
     pub search_attributes: BTreeMap<String, i32>,
-    /// Retention period of closed runs in nanoseconds, or 0 if unknown.
+    /// Retention period of closed runs in nanoseconds. It is 0 if the period is unknown, and runs then do not expire.
     pub retention: i64,
     /// The periods that replace `retention` for the runs that closed with a status.
     pub retention_by_outcome: BTreeMap<WorkflowExecutionStatus, i64>,
@@ -162,7 +168,7 @@ pub struct Namespace {
     pub rules: Vec<Rule>,
     /// The namespace is held for a migration or a restore, so its runs may be copies of runs that live elsewhere.
     pub is_held: bool,
-    /// The namespace is deprecated, so it rejects the starts of schedules.
+    /// The namespace is deprecated, so its schedules cannot start workflows.
     pub is_deprecated: bool,
 }
 
@@ -182,7 +188,8 @@ impl Namespace {
             .unwrap_or(self.retention)
     }
 
-    /// Returns whether no run may expire at `now`, because archival was turned off within the grace period.
+    /// Returns whether no run may expire at `now`, because archival was turned off within the grace period. Runs would
+    /// otherwise be deleted without an archive before the operator can undo the change.
     pub fn keeps_all_runs(&self, now: RealTime) -> bool {
         self.grace_at(now)
             .is_some_and(|grace| grace.archived_history || grace.archived_visibility)
@@ -211,7 +218,7 @@ impl ArchiveParts {
         self.history || self.visibility
     }
 
-    /// Returns those of the parts that are not yet archived for the run with this head.
+    /// Returns the parts in `self` that are not yet archived for the run whose scalar state is `head`.
     pub fn missing_from(self, head: &Head) -> Self {
         Self {
             history: self.history && !head.history_archived,
@@ -229,7 +236,8 @@ pub struct QueueLevels {
     pub activity: u8,
 }
 
-/// Limits and behaviour settings. Defaults follow Temporal's server, and each field names its dynamic config key.
+/// Limits and behaviour settings. Defaults follow Temporal's server, and a field that can be configured names its
+/// dynamic config key.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Limits {
     /// Maximum length of an id, name or type, in bytes (`limit.maxIDLength`).
@@ -247,7 +255,8 @@ pub struct Limits {
     pub state_bytes_max: i64,
     /// Maximum size of one event batch, in bytes (`system.transactionSizeLimit`).
     pub transaction_bytes_max: i64,
-    /// Number of signal request ids, and of updates, that a run keeps in memory (`bristlecone.residentRequestIds`).
+    /// Number of signal request ids, and of updates, that a run loads with its state. Later ones are read on demand
+    /// (`bristlecone.residentRequestIds`).
     pub resident_ids_max: usize,
     /// Number of events that a reset writes in one step (`bristlecone.resetChunkEvents`).
     pub chunk_events_max: usize,
@@ -372,7 +381,8 @@ pub struct Limits {
     pub time_skipping_enabled: bool,
     /// Whether schedules may have time skipping settings (`system.chasmSchedulerTimeSkippingEnabled`).
     pub schedule_time_skipping_enabled: bool,
-    /// The limit on skips for settings that name none (`frontend.WorkflowTimeSkippingMaxSkipPerSession`).
+    /// Maximum number of time skips, if the request's time skipping settings set no maximum
+    /// (`frontend.WorkflowTimeSkippingMaxSkipPerSession`).
     pub time_skips_default: i64,
     /// Whether commands may signal, cancel and start workflows in other namespaces
     /// (`system.enableCrossNamespaceCommands`).
@@ -440,7 +450,8 @@ impl Limits {
 
     /// Raises the limits that a payload counts towards along with the payload limit, unless they have been changed.
     pub fn follow_payload_limit(&mut self) {
-        // The half is for the buffered events that can share a batch with the payload.
+        // Add 1.5 times the increase of the payload limit. The extra half leaves room for the buffered events that can
+        // be written in the same event batch as the payload.
         let extra = i64::try_from(self.extra_payload_bytes() / 2 * 3).unwrap_or(0);
         let defaults = Self::default();
         if self.transaction_bytes_max == defaults.transaction_bytes_max {

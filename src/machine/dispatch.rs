@@ -1,4 +1,7 @@
-//! Routes an input to its handler, first by the entity's kind and then by the input's type.
+//! Routes an input to its handler, first by the entity's kind and then by the input's type. [`crate::step`] calls
+//! [`decide`].
+//!
+//! *Common inputs* are those that `decide_common` handles for every kind of entity.
 //!
 //! # Contract
 //! | entity kind | handles | other inputs |
@@ -232,7 +235,8 @@ fn release(mut draft: Draft<'_>) -> Step {
         return draft.unchanged(reply::done());
     }
     draft.record_mut().quarantined.clear();
-    // The shard removes the task and permit rows of a quarantined entity, so that they do not block their queues.
+    // The shard removes the task rows of a quarantined entity, and the *permit* rows that count it towards concurrency
+    // limits, so that they do not block their queues. Write the task rows and the run's own permit again.
     let tasks = tasks::waiting(draft.entity());
     let permit = draft
         .entity()

@@ -50,14 +50,14 @@ use crate::entity::cold::ColdId;
 use crate::entity::rows::{Rows, Shared};
 use crate::schedule::Spec;
 
-/// A workflow, standalone activity or schedule, with the runs that are currently loaded.
+/// A workflow, standalone activity, standalone Nexus operation or schedule, with the runs that are currently loaded.
 ///
 /// `clone` is cheap: runs and their collections are shared until they change.
 #[derive(Debug, Clone)]
 pub struct Entity {
     /// The entity's id, which also determines its kind.
     pub id: EntityId,
-    /// The entity record. `None` if the entity was never created or has been purged.
+    /// The entity record, a row that names the current run. `None` if the entity was never created or has been purged.
     pub record: Option<record::Entity>,
     /// Loaded runs by run id; see [`crate::entity::load::runs_needed`].
     pub runs: BTreeMap<String, Arc<Run>>,
@@ -67,7 +67,7 @@ pub struct Entity {
     pub sends: Rows<u64, Send>,
     /// Stored replies to messages from other entities, used to deduplicate redeliveries.
     pub receipts: Rows<ReceiptKey, record::Receipt>,
-    /// Completion callbacks that are due, by run id and number. They may outlive their runs.
+    /// Completion callbacks that are ready for delivery, by run id and number. They may outlive their runs.
     pub due_callbacks: Rows<(String, i64), record::Callback>,
     /// The schedule, if this entity is a schedule that currently exists.
     pub schedule: Option<Schedule>,
@@ -130,11 +130,13 @@ pub struct Run {
     pub nexus_operations: Rows<i64, record::NexusOperation>,
     /// Buffered events, by arrival number. They have no event id yet.
     pub buffered: Rows<i64, HistoryEvent>,
-    /// Request ids of the signals that this run accepted, for deduplication and back-links. Excludes the cold ones.
+    /// Request ids of the signals that this run accepted, for deduplication and for linking a request to its event.
+    /// Excludes those in `cold` rows.
     pub signal_requests: Rows<String, record::SignalRequest>,
-    /// Updates that are recorded in the history, by update id. Excludes the cold ones.
+    /// Updates that are recorded in the history, by update id. Excludes those in `cold` rows.
     pub updates: Rows<String, record::Update>,
-    /// In memory only: the cold rows that have been looked up, or `None` for those that do not exist.
+    /// In memory only: the *cold* rows that have been looked up, or `None` for those that do not exist. A cold row
+    /// holds a signal request id or a completed update, and is read only on demand (`entity/cold.rs`).
     pub cold: Rows<ColdId, Option<record::Update>>,
     /// Completion callbacks that wait for an update or have finished, by number.
     pub callbacks: Rows<i64, record::Callback>,
@@ -157,15 +159,15 @@ pub struct Run {
 /// An entry in a run's index of due times. Entries sort earliest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Due {
-    /// When the subject needs a wake.
+    /// When the timer, activity or operation must next be handled.
     pub at: UnixNanos,
-    /// The type of the subject.
+    /// Which of the three it is.
     pub kind: DueKind,
-    /// The subject's scheduled event id, or a timer's started event id.
+    /// Its scheduled event id or, for a timer, its started event id.
     pub event_id: i64,
 }
 
-/// The subject of a [`Due`] entry. At equal times, timers sort first.
+/// What a [`Due`] entry refers to. At equal times, timers sort first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DueKind {
     /// A timer fires.
@@ -235,7 +237,8 @@ impl Run {
         self.is_paused() && !activity.exempt_from_workflow_pause
     }
 
-    /// Returns how far the run's virtual time is ahead of real time, in nanoseconds.
+    /// Returns how much time the run has skipped, in nanoseconds. Its clock (its *virtual time*) is that far ahead of
+    /// real time.
     pub fn time_offset(&self) -> i64 {
         self.head.time_skipping.as_ref().map_or(0, |skipping| skipping.offset)
     }
@@ -250,12 +253,12 @@ impl Run {
         RealTime(time.saturating_sub(self.time_offset()))
     }
 
-    /// Returns the version in the keys of the run's tasks; see [`crate::versioning`].
+    /// Returns the deployment version in the keys of the run's task rows; see [`crate::versioning`].
     pub fn key_version(&self) -> &str {
         self.head.routing.as_ref().map_or("", |routing| &routing.key_version)
     }
 
-    /// Returns whether the run is in a version transition, during which none of its activities starts.
+    /// Returns whether the run is moving to another deployment version. None of its activities starts meanwhile.
     pub fn is_changing_version(&self) -> bool {
         self.head
             .versioning
@@ -263,7 +266,7 @@ impl Run {
             .is_some_and(|versioning| versioning.version_transition.is_some())
     }
 
-    /// Returns the task id that this run assigns to the given event.
+    /// Returns the value of `HistoryEvent::task_id` for an event of this run. It keeps growing from run to run.
     pub fn task_id(&self, event_id: i64) -> i64 {
         self.head.task_id_base.saturating_add(event_id)
     }
@@ -369,8 +372,9 @@ pub struct SoftStart {
     pub at: UnixNanos,
     /// The deadline for persisting the start.
     pub persist_by: UnixNanos,
-    /// Transition count of the run when the task was started.
+    /// How often the run had changed (`Head::transitions`) when the task was started.
     pub transitions: i64,
-    /// The deployment versions, which may begin a version transition when the start is persisted.
+    /// The deployment versions of the worker and of its queue. When the start is persisted, they may make the run move
+    /// to the worker's version.
     pub routed: Option<Box<RoutedStart>>,
 }

@@ -1,5 +1,7 @@
 //! Imports runs and schedules from another cluster, a backup, an archive or a file.
 //!
+//! The *source* is where the data comes from. An event's *principal* is the authenticated caller that it records.
+//!
 //! # Contract
 //! An import is either a *copy*, which a migration keeps up to date while Temporal still runs the original, or a
 //! *restore*. The shard decides which kind a namespace accepts. An *unsettled* copy is incomplete or is waiting for a
@@ -42,12 +44,13 @@ use crate::entity::{Run, ids, staging};
 use crate::workflow::{child, reset};
 use crate::{Limits, Step, Violation, schedule};
 
-/// The `Staging.source` of every copy. Each has the same history to stage, so any copier can continue another's.
+/// The `Staging.source` of every copy. All copies of a run stage the same history, so any copier can continue where
+/// another has stopped.
 const COPY_SOURCE: u64 = 0;
 
 /// Handles `Import`.
 pub(crate) fn import(draft: Draft<'_>, input: &Import) -> Step {
-    // The events have their own principals.
+    // The imported events keep their own principals, so do not record the caller of the import.
     let mut draft = draft.on_behalf_of(None);
     if let Err(rejection) = dirty_marker::admit_import(&mut draft, input.marker_counter) {
         return draft.reject(rejection);
@@ -56,6 +59,7 @@ pub(crate) fn import(draft: Draft<'_>, input: &Import) -> Step {
         _ if input.id == 0 => draft.reject(reply::invalid_argument("the import has no id")),
         (Some(Kind::Run(part)), EntityKind::Workflow) => import_run(draft, input, part),
         (Some(Kind::Schedule(imported)), EntityKind::Schedule) => match schedule::import(&mut draft, input, imported) {
+            // A schedule has no runs, so the run id is empty.
             Ok(()) => finish(draft, ""),
             Err(rejection) => draft.reject(rejection),
         },
@@ -164,7 +168,8 @@ fn write_run(draft: &mut Draft<'_>, input: &Import, part: &ImportRun) -> Result<
         )?;
     }
     for batch in batches {
-        // A copy has already applied the events that were buffered, so what they end is no longer pending.
+        // An existing copy has already applied the events that were buffered at the source, so the activities and
+        // timers that those events end are no longer pending. Require them to be pending only for a new run.
         draft.append_imported(run_id, batch, |run, event| events::accept(run, event, !is_recopy))?;
     }
     draft.run_mut(run_id).head.import_id = input.id;
@@ -182,7 +187,7 @@ fn write_run(draft: &mut Draft<'_>, input: &Import, part: &ImportRun) -> Result<
     }
 }
 
-/// Lets the step change a run that is not visible yet. Stages it, unless this input has all of it.
+/// Lets the step change a run that is not visible yet. Stages the run, unless this input has the whole run.
 fn open_new_run(
     draft: &mut Draft<'_>,
     input: &Import,
@@ -226,7 +231,9 @@ fn publish(
     let run = draft.run_mut(run_id);
     let is_open = run.is_running();
     if is_open && awaits_first_task(run) {
-        // Its parent may have closed, and never record the start. A deadline adds no event while the namespace is held.
+        // The child's parent may have closed, and would then never record the start. So let a deadline schedule the
+        // first workflow task: unlike scheduling it now, that adds no event while the namespace is held. A deadline
+        // must be a positive time.
         run.head.first_task_backoff_until = Some(timestamp(run.start_time.max(1)));
     }
     if input.is_copy {
@@ -248,7 +255,8 @@ fn awaits_first_task(run: &Run) -> bool {
 
 fn becomes_current(draft: &Draft<'_>, run: &Run, state: &RunState, is_copy: bool) -> Result<bool, Rejection> {
     let is_latest = run.is_running() || state.is_current;
-    // A restored run may be later than all that exist here, even if it was not the latest at its source.
+    // A copy becomes current only if it is the latest run at its source. A restored run need not be, because it may
+    // still be later than all runs that exist here.
     if is_copy && !is_latest {
         return Ok(false);
     }
@@ -295,7 +303,7 @@ fn finish_run(draft: Draft<'_>, run_id: &str) -> Step {
     }
 }
 
-/// Returns the error for an open run that its next event would terminate.
+/// Returns the error for an open run that exceeds a size limit, and so would be terminated at its next event.
 fn exceeded_limit(run: &Run, limits: &Limits) -> Option<Rejection> {
     let sizes = [
         (
@@ -322,7 +330,7 @@ fn exceeded_limit(run: &Run, limits: &Limits) -> Option<Rejection> {
     )))
 }
 
-/// Deletes the copy of something that its source no longer has.
+/// Deletes the copy of a run or a schedule that the source no longer has.
 fn remove(mut draft: Draft<'_>, run_id: &str) -> Step {
     if draft.staging().is_some_and(|staging| staging.run_id == run_id) {
         draft.discard_staging();

@@ -1,5 +1,8 @@
 //! The properties of each kind of input, in one table.
 //!
+//! An *input* is a request or an internal message that a step applies to one entity. A *lane* is one of the queues in a
+//! shard's mailbox.
+//!
 //! # Contract
 //! Routing, admission and loading look only at an input's [`Properties`] and its target run. The matches that define
 //! both are exhaustive, so a new kind of input does not compile until it is added to each.
@@ -13,15 +16,15 @@ use bristlecone_proto::temporal::api::workflowservice::v1::UpdateWorkflowExecuti
 /// How an input is treated outside its handler.
 #[derive(Debug, Clone, Copy)]
 pub struct Properties {
-    /// Where it waits in a shard's mailbox.
+    /// The lane in which the input waits in a shard's mailbox.
     pub lane: Lane,
     /// Decides how early the input is rejected when memory runs low.
     pub priority: Priority,
-    /// The party to which its change is acknowledged.
+    /// The party to which the input's change is acknowledged.
     pub writer: Writer,
-    /// Its special role, if any.
+    /// The input's special role, if any.
     pub class: Class,
-    /// Whether it can safely be executed twice.
+    /// Whether the input can safely be executed twice.
     pub is_idempotent: bool,
 }
 
@@ -38,7 +41,7 @@ pub enum Lane {
     Reads,
 }
 
-/// The party to which an input acknowledges a change. This decides which holds reject the input.
+/// The party to which an input acknowledges a change. The shard uses it to decide which kinds of hold reject the input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Writer {
     /// A client or a workflow worker, which makes workflows advance.
@@ -47,28 +50,31 @@ pub enum Writer {
     Activity,
     /// Someone who intervenes in an existing run or schedule.
     Operator,
-    /// The input is a read, or one of the cluster's own.
+    /// The input is a read, or the cluster itself sends it.
     Internal,
 }
 
 /// The special role of an input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
-    /// It has none.
+    /// The input has no special role.
     Plain,
-    /// It may start a run, or create its entity in another way.
+    /// The input may start a run, or create its entity in another way.
     StartsRun,
-    /// It releases or deletes its entity, and so is accepted in quarantine.
+    /// The input releases its entity from quarantine or deletes it, and so is accepted while the entity is quarantined.
     EndsQuarantine,
-    /// Its rejection would be lost, or cause endless retries. That is not so for the starts, signals and cancellations
-    /// of other entities, whose senders record a rejection as a failure.
+    /// No limit may reject the input, because its sender would ignore the rejection or retry forever. The starts,
+    /// signals and cancellations that other entities send are not in this class, because their senders record a
+    /// rejection as a failure.
     CannotFail,
 }
 
+/// The result of [`target_run`] for an input that targets the current run.
 const CURRENT: Option<&str> = Some("");
 
 impl Properties {
-    /// Returns the properties of an input. One of an unknown kind is treated like a read that must not be repeated.
+    /// Returns the properties of an input. An input of an unknown kind is treated like a read that must not be
+    /// repeated.
     #[inline]
     pub fn of(input: &Input) -> Self {
         let unknown = (Lane::Reads, Priority::Normal, Writer::Internal, Class::Plain, false);
@@ -83,8 +89,9 @@ impl Properties {
         let Some(origin) = input.internal_origin() else {
             return own;
         };
-        // An outbox message passes a hold, because its sender would take a rejection as final. Receipts and the marks
-        // of batch jobs deduplicate these inputs.
+        // An outbox message (`batch_job` is 0) counts as internal so that a hold on the cluster does not reject it,
+        // because its sender would take that rejection as final. Both kinds of internal input are idempotent: the
+        // receiver remembers the outbox messages that it has applied, and the batch jobs that have changed it.
         let writer = if origin.batch_job == 0 {
             Writer::Internal
         } else {
@@ -299,7 +306,8 @@ fn starts_with_id(both: &UpdateWithStart) -> bool {
     both.start.as_ref().is_some_and(|start| has(&start.request_id))
 }
 
-/// A fast-forward counts from the moment at which it is applied, so a second one would skip further.
+/// Returns whether the request asks a run to skip a duration of time. The duration counts from the moment at which the
+/// request is applied, so a repeated request would skip further.
 fn fast_forwards(request: &UpdateWorkflowExecutionOptionsRequest) -> bool {
     let config = request
         .workflow_execution_options
@@ -312,6 +320,8 @@ fn of(execution: &Option<WorkflowExecution>) -> Option<&str> {
     execution.as_ref().map_or(CURRENT, |execution| Some(&execution.run_id))
 }
 
+/// Returns the target of a request that may name a chain of runs by its first run id. If it does, the target is the
+/// current run, whatever run id the request has.
 fn of_chain<'a>(execution: &'a Option<WorkflowExecution>, first_run_id: &str) -> Option<&'a str> {
     if first_run_id.is_empty() {
         of(execution)

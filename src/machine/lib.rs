@@ -1,4 +1,4 @@
-//! The deterministic state machine for workflows, standalone activities and schedules.
+//! The deterministic state machine for workflows, standalone activities, standalone Nexus operations and schedules.
 //!
 //! The actor on a shard's leader calls [`step`] for each input, and replicates the rows that the step returns.
 //! `dispatch.rs` shows which module handles each input.
@@ -84,7 +84,8 @@ pub struct Step {
     pub rows: Vec<Row>,
     /// The reply to send once the rows are applied.
     pub reply: Reply,
-    /// Tasks without a backlog row to offer to workers, or to cancel (`None`). Process these before `rows`.
+    /// Tasks to offer to workers, or offers to cancel (`None`), for tasks that exist only in memory and so are not in
+    /// `rows`. Process these before `rows`.
     pub offers: Vec<(row::TaskKey, Option<record::Task>)>,
     /// State changes of updates, for the callers that wait on them. The last entry for an update takes precedence.
     pub update_changes: Vec<UpdateStateChange>,
@@ -122,6 +123,7 @@ pub fn step(entity: &Entity, input: &Input, ctx: &StepContext<'_>) -> Step {
         let principal = input.origin.as_ref().and_then(|origin| origin.principal.as_deref());
         return decide(Draft::new(entity, ctx).on_behalf_of(principal), kind);
     };
+    // An internal input comes from a batch operation's job or, if `batch_job` is 0, from another entity's outbox.
     if origin.batch_job != 0 {
         return batch::once(Draft::new(entity, ctx), origin, kind);
     }

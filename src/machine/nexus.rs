@@ -1,5 +1,8 @@
 //! The caller's side of Nexus operations, for workflows and for standalone operations.
 //!
+//! The *handler* is the service that runs the operation. An outbound *call* is a request to the handler, which the
+//! server repeats until it has an outcome. A run's *virtual time* is real time plus the time that the run has skipped.
+//!
 //! # Contract
 //! A pending operation is a row of its run. It makes up to two outbound calls ([`crate::entity::calls`]): the start
 //! call and, if cancellation is requested, a cancel call once it has started.
@@ -80,7 +83,7 @@ pub fn next_timeout(operation: &NexusOperation) -> Option<(UnixNanos, TimeoutTyp
     expirations.min_by_key(|(at, _)| *at)
 }
 
-/// Returns the failure of a call that the handler did not report itself.
+/// Returns the failure of a call that failed without a report from the handler.
 pub fn call_error(message: String, is_retryable: bool) -> Failure {
     let info = ApplicationFailureInfo {
         r#type: "CallError".into(),
@@ -94,12 +97,12 @@ pub fn call_error(message: String, is_retryable: bool) -> Failure {
     }
 }
 
-/// Returns when the operation needs a wake.
+/// Returns when the operation next times out, which is when [`wake`] must be called.
 pub(crate) fn due(operation: &NexusOperation) -> Option<UnixNanos> {
     next_timeout(operation).map(|(at, _)| at)
 }
 
-/// Returns the operation's pending call. It never has two, because the cancel call waits for the start call.
+/// Returns the operation's pending call. An operation never has two, because the cancel call waits for the start call.
 pub(crate) fn pending_call(run: &Run, operation: &NexusOperation) -> Option<CallKey> {
     let (kind, state) = match operation.started_time {
         None => (CallKind::NexusStart, operation.start.as_ref()?),

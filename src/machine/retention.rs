@@ -4,7 +4,8 @@
 //! # Contract
 //! The key [`KEY_PREFIX`] followed by the name of an outcome has a duration such as `90d` as its value. It replaces the
 //! namespace's retention for all runs that closed with that status, including standalone activities and Nexus
-//! operations. Each run of a chain has its own outcome.
+//! operations. Each run of a workflow is kept according to its own status, so a run that continued as new does not get
+//! the retention of the last run.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -1,5 +1,9 @@
 //! Schedules. Each is an entity that starts workflows at the times that match its spec.
 //!
+//! An *action* is one start of the schedule's workflow. It is *manual* if a trigger or a backfill requested it, and
+//! *automatic* if it comes from the spec. The *buffer* holds the actions that are due but have not started. A *probe*
+//! is the unit in which a search for a schedule's times counts its work (`schedule/spec.rs`).
+//!
 //! # Contract
 //! ```text
 //! schedule entity                                 workflow entity
@@ -17,9 +21,9 @@
 //! | a client request | triggers, backfills and updates |
 //!
 //! A schedule is *idle* if it is not paused, and has no next time, no pending action and no open workflow. It is
-//! removed after [`ScheduleLimits::idle_ms`], but never before the time in its visibility record. An update or a patch
-//! restarts the idle period. The period also restarts if it ended while the namespace was held or deleted, because
-//! nobody could have used the schedule then.
+//! removed after [`ScheduleLimits::idle_ms`], but never before the removal time that its visibility record already
+//! shows. An update or a patch restarts the idle period. The period also restarts if it ended while the namespace was
+//! held or deleted, because nobody could have used the schedule then.
 
 mod action;
 mod advance;
@@ -93,7 +97,7 @@ const FIRST_CONFLICT_TOKEN: i64 = 1;
 pub const BUFFER_MAX: usize = 1_000;
 /// Maximum number of times in a `ListScheduleMatchingTimes` response.
 const MATCHING_TIMES_MAX: usize = 1_000;
-/// Search budget for `DescribeSchedule` and `ListScheduleMatchingTimes`.
+/// Search budget, in probes, for `DescribeSchedule` and `ListScheduleMatchingTimes`.
 const READ_PROBES: usize = 150_000;
 /// Number of recent update and patch request ids kept to deduplicate retries.
 const REQUEST_IDS_MAX: usize = 32;
@@ -191,6 +195,7 @@ pub(crate) fn update(mut draft: Draft<'_>, request: &UpdateScheduleRequest) -> S
         || schedule.definition.action.as_ref() != Some(&action)
         || schedule.definition.policies != Some(policies);
     advance::catch_up(&mut draft);
+    // Starts that still wait in the outbox were made under the old definition, so take them back (`waiting.rs`).
     waiting::abort(&mut draft, |_, start| affects_starts && start.buffered.is_some());
     let now = timestamp(draft.now());
     if let Some(schedule) = draft.schedule_mut() {
@@ -373,7 +378,8 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
         draft.rewrite_deadline();
         return draft.finish(reply::done());
     }
-    // Nobody can use a schedule during a hold or a deletion of its namespace, so that time does not show disuse.
+    // Nobody can use a schedule while its namespace is held or deleted, so that time does not show that the schedule is
+    // unused. If the deadline fell due during such a time, restart the idle period.
     let overdue = wake.map_or(0, |wake| now.saturating_sub(nanos(&wake)));
     let due = RealTime(draft.ctx().now.0.saturating_sub(overdue));
     let was_stopped = draft
@@ -414,7 +420,8 @@ pub(crate) fn check(entity: &Entity, schedule: &Schedule) -> Result<(), String> 
     if let Some(run) = head.running.iter().find(|run| run.asked && !is_asked(run)) {
         return Err(format!("watched run {} has no outbox message", run.first_run_id));
     }
-    // An imported schedule has not advanced yet.
+    // An imported schedule can have buffered actions before it has advanced for the first time. Its deadline is then
+    // already due.
     let is_due = head
         .wake
         .zip(head.processed)
@@ -451,7 +458,9 @@ fn normalize_action(draft: &Draft<'_>, requested: &ApiSchedule) -> Result<Schedu
     validate::unreserved_workflow_id(&workflow_id).map_err(invalid)?;
     let workflow_type = workflow.workflow_type.as_ref().map_or("", |t| &t.name);
     validate::required(workflow_type, "WorkflowType", limits).map_err(invalid)?;
-    workflow.task_queue = Some(validate::inherited_queue(workflow.task_queue.as_ref(), "", limits).map_err(invalid)?);
+    workflow.task_queue = Some(
+        validate::inherited_queue(workflow.task_queue.as_ref(), validate::NO_PARENT_QUEUE, limits).map_err(invalid)?,
+    );
     for (timeout, name) in [
         (
             &mut workflow.workflow_execution_timeout,
@@ -477,7 +486,7 @@ fn normalize_action(draft: &Draft<'_>, requested: &ApiSchedule) -> Result<Schedu
         }
     }
     validate::versioning_override(workflow.versioning_override.as_ref(), limits).map_err(invalid)?;
-    // The override's version is looked up only when a workflow starts.
+    // The override's version is looked up only when a workflow starts, so check only its form here.
     if let Some(requested) = &workflow.versioning_override {
         options::check_override_fields(requested).map_err(invalid)?;
         if let Some(version) = versioning::of_override(requested) {

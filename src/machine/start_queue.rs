@@ -1,5 +1,9 @@
 //! Enforces workflow limits, which cap how many workflows run concurrently. A run that is subject to a limit waits in
-//! its namespace's *start queue*, and then holds a *permit* until it closes.
+//! its namespace's start queue, and then holds a permit until it closes.
+//!
+//! A permit is a row that counts the run towards its limits. A run's *depth* is the number of its ancestors. A [`Lane`]
+//! is the part of the queue for one depth and one workflow type. A run has *begun* if a worker has already had its
+//! workflow (see `has_begun`).
 //!
 //! # Contract
 //! A waiting run has an ordinary history. The differences are that its workflow task is queued in the start queue
@@ -41,13 +45,14 @@ pub const QUEUE: &str = "";
 pub const ALL_TYPES: &str = "";
 /// The search attribute that is `true` while a run is in the start queue, and absent otherwise.
 pub const WAITS_ATTRIBUTE: &str = "TemporalWaitsForLimit";
-/// Deeper runs share a lane, which bounds the number of lanes.
+/// Runs of this depth or more share a lane, which bounds the number of lanes.
 const DEPTH_MAX: u32 = 100;
-/// A run's first event shows its depth up to this one.
+/// The greatest depth that can be read from a run's first event, which names only the parent and the root.
 const DEPTH_IN_HISTORY: u32 = 2;
 
-/// The waiting runs that the same limits apply to, apart from those on their fairness keys. It takes the place of the
-/// version in their task keys, so that a full limit does not keep the runs of other lanes from the broker.
+/// A group of waiting runs that are subject to the same limits, apart from the limits on their fairness keys. The lane
+/// takes the place of the deployment version in the keys of their task rows. A limit that is full therefore does not
+/// keep the runs of other lanes from reaching the broker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Lane<'a> {
     /// The number of the runs' ancestors.
@@ -57,7 +62,7 @@ pub struct Lane<'a> {
 }
 
 impl<'a> Lane<'a> {
-    /// Parses the key version of a task in a start queue.
+    /// Parses the `version` field in the key of a task in a start queue.
     pub fn parse(key_version: &'a str) -> Self {
         let (depth, workflow_type) = key_version.split_once('/').unwrap_or_default();
         Self {
@@ -77,7 +82,7 @@ pub fn covers(limit: &ConcurrencyLimit, fairness_key: &str) -> bool {
     limit.queue_max.is_some() || key_max(limit, fairness_key).is_some()
 }
 
-/// Returns the key version of the run's task in the start queue, or `None` if the run does not wait.
+/// Returns the `version` field for the key of the run's task in the start queue, or `None` if the run does not wait.
 pub(crate) fn lane(run: &Run) -> Option<String> {
     let state = run.head.start_queue.as_ref().filter(|state| state.is_waiting)?;
     Some(format!("{}/{}", depth(run).min(DEPTH_MAX), state.workflow_type))
@@ -94,13 +99,14 @@ pub(crate) fn permit(run: &Run) -> Option<Permit> {
         task_queue: QUEUE.into(),
         fairness_key: state.fairness_key.clone(),
         workflow_type: state.workflow_type.clone(),
-        // A parent must be above the deepest lane, which may hold its children.
+        // A parent's depth must be less than that of the deepest lane, because its children may wait in that lane.
         parent_at_depth: is_parent(run).then(|| depth(run).min(DEPTH_MAX - 1)),
         ..Permit::default()
     })
 }
 
-/// Records that the run starts a child, and returns the child's `Head::depth`.
+/// Records that the run starts a child, and returns the child's `Head::depth`. That is 0 if the child's first event
+/// shows its depth.
 pub(crate) fn add_child(draft: &mut Draft<'_>, run_id: &str) -> u32 {
     let run = draft.run_mut(run_id);
     run.head.is_parent = true;
@@ -134,7 +140,7 @@ pub(crate) fn enroll(draft: &Draft<'_>, run: &mut Run, previous: Option<&Run>) {
     }));
 }
 
-/// Applies the limits to an imported run, whatever an earlier copy of it had.
+/// Applies the limits to an imported run, replacing the state that an earlier import of the run had.
 pub(crate) fn enroll_imported(draft: &mut Draft<'_>, run_id: &str) {
     let run = draft.run(run_id);
     let state = if run.is_running() { state_of(draft, run) } else { None };
@@ -151,7 +157,8 @@ pub(crate) fn enroll_imported(draft: &mut Draft<'_>, run_id: &str) {
     }
 }
 
-/// Handles a broker's claim of a run in the start queue. The shard has checked the claim's ticket.
+/// Handles a broker's claim of a run in the start queue. The shard has already checked that this broker may grant the
+/// permit.
 pub(crate) fn dequeue(mut draft: Draft<'_>, input: &DequeueWorkflow) -> Step {
     let run_id = &input.run_id;
     let waits = |run: &&Run| is_queued(run) && run.head.workflow_task_stamp == input.stamp;
@@ -166,7 +173,8 @@ pub(crate) fn dequeue(mut draft: Draft<'_>, input: &DequeueWorkflow) -> Step {
     let now = draft.now();
     draft.begin_transition(run_id);
     let run = draft.run_mut(run_id);
-    // The broker did not check a limit that the run's type has got meanwhile.
+    // The run's type has been given a limit of its own since the run was queued, and the broker did not check that
+    // limit. So queue the run again, in that type's lane.
     if let Some(state) = state.as_ref().filter(|state| is_missing_type(run, state)) {
         wait(run, state.clone());
         return draft.finish(reply::rejected(reply::workflow_task_not_found()));
@@ -180,7 +188,8 @@ pub(crate) fn dequeue(mut draft: Draft<'_>, input: &DequeueWorkflow) -> Step {
         ..state.unwrap_or_default()
     }));
     if let Some(task) = &mut run.head.workflow_task {
-        // The wait is neither the workers' latency, nor part of the time for which a task may heartbeat.
+        // Restart the task's scheduled time. The wait must count neither as the workers' latency, nor towards the time
+        // for which a worker may extend the task by heartbeating.
         task.scheduled_time = Some(timestamp(now));
         task.original_scheduled_time = Some(timestamp(now));
     }
@@ -255,14 +264,18 @@ fn is_queued(run: &Run) -> bool {
     run.waits_for_limit() && run.is_running() && !run.is_paused() && run.head.workflow_task.is_some()
 }
 
-/// Returns whether the workflow may have open descendants. It cannot know: they outlive a run or a child that abandons
-/// them, and the workflow may still wait for their signals.
+/// Returns whether the workflow may have open descendants, which is assumed once it has started a child. A run cannot
+/// know for certain: an abandoned descendant outlives the run that started it, and the workflow may still be waiting
+/// for its signals.
 fn is_parent(run: &Run) -> bool {
     run.head.is_parent || !run.children.is_empty()
 }
 
+/// Returns whether the run must get a permit even above the limit, usually because a worker has already had its
+/// workflow.
 fn has_begun(run: &Run) -> bool {
-    // The depth of such a run is unknown, so it could wait for its own parent's permit.
+    // An imported history does not show a depth above 2. With a depth that is too low, the run could wait for its own
+    // parent's permit, so it does not wait at all.
     let is_deep_import = run.head.import_id != 0 && depth(run) >= DEPTH_IN_HISTORY;
     run.has_started_task() || run.head.next_workflow_task_attempt > 1 || has_state(run) || is_deep_import
 }

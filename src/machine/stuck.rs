@@ -1,6 +1,7 @@
 //! Decides why a run or a schedule is stuck. The reasons are the values of the search attribute [`ATTRIBUTE`].
 //!
-//! The draft updates the reasons at the end of each step, so that operators can find stuck runs with a list query.
+//! The reasons are updated at the end of each step (`entity/draft/finish.rs`), so that operators can find stuck runs
+//! with a list query.
 //!
 //! # Contract
 //! A reason is a cause, followed for most causes by a colon and a subject, as in `ActivityFailing:Charge`. A run stores
@@ -50,7 +51,8 @@ const TASK_TIMING_OUT: &str = "WorkflowTaskTimingOut";
 const FAILURES_MIN: i32 = 3;
 /// The number of buffered actions from which a schedule is stuck.
 const WAITING_ACTIONS_MIN: usize = 3;
-/// An attempt that has sent heartbeats for this long has got past whatever ended the earlier ones.
+/// An activity attempt that has sent heartbeats for this long is taken to have got past the problem that ended the
+/// earlier attempts, and no longer counts as failing.
 const RECOVERED_AFTER: i64 = 60 * SECOND;
 /// Maximum number of reasons of one run. Each is an index row.
 const REASONS_MAX: usize = 8;
@@ -75,7 +77,8 @@ pub(crate) fn update(run: &mut Run, before: Option<&Run>, callbacks: BTreeSet<St
         run.head.stuck_state = None;
     }
     let stored = &run.head.stuck;
-    // A run that got stuck before the cluster had this feature has no reasons yet.
+    // A run that got stuck before the cluster had this feature has no stored reasons yet, so compute them even if its
+    // problem is unchanged.
     let differs = |before: Option<String>, now: Option<String>| before != now || (now.is_some() && stored.is_empty());
     let of_task = of_workflow_task(run);
     let may_differ = before.is_none_or(|old| old.head.status != run.head.status || !of_state(old).eq(of_state(run)))
@@ -96,7 +99,7 @@ pub(crate) fn update(run: &mut Run, before: Option<&Run>, callbacks: BTreeSet<St
     }
 }
 
-/// Brings what [`of_schedule`] reads up to date at the end of a step.
+/// Updates the flags that [`of_schedule`] reads from the schedule's head. Call it at the end of a step.
 pub(crate) fn update_schedule(schedule: &mut Schedule) {
     let is_backed_up = is_backed_up(&schedule.head);
     let has_invalid_spec = schedule.spec.is_err();
@@ -122,8 +125,8 @@ pub(crate) fn describe(draft: Draft<'_>, input: &DescribeProblems) -> Step {
     draft.unchanged(reply::of(Kind::Problems(problems)))
 }
 
-/// Returns the reasons why a run is stuck, with that of its workflow task first. A paused run has none, because an
-/// operator has already dealt with it. Neither has an internal workflow, which lists do not show.
+/// Returns the reasons why a run is stuck, with the reason for its workflow task first. A paused run has none, because
+/// an operator has already dealt with it. An internal workflow has none either, because lists do not show it.
 pub(crate) fn of_run(run: &Run, callbacks: BTreeSet<String>) -> Vec<String> {
     let attributes = run.fields.search_attributes.as_ref();
     let is_internal = attributes.is_some_and(|all| all.indexed_fields.contains_key("TemporalNamespaceDivision"));
@@ -160,7 +163,8 @@ pub(crate) fn of_callbacks(due: &Rows<(String, i64), Callback>, run_id: &str) ->
         .collect()
 }
 
-/// Returns whether a call has failed often enough to make its run stuck, and is being retried.
+/// Returns whether a callback's delivery or a request to a Nexus handler has failed often enough to make its run stuck,
+/// and is being retried.
 pub(crate) fn is_failing(call: &CallState) -> bool {
     call.due.is_some() && call.attempt >= FAILURES_MIN
 }
@@ -168,7 +172,8 @@ pub(crate) fn is_failing(call: &CallState) -> bool {
 /// Returns the reasons why a schedule is stuck. A schedule that an operator has paused has none.
 pub(crate) fn of_schedule(head: &ScheduleHead) -> Vec<String> {
     if head.state.as_ref().is_some_and(|state| state.paused) {
-        // A run that has completed since the pause, such as a triggered run, resets `failed_runs`.
+        // A run that has completed since the pause, such as a triggered run, resets `failed_runs`. The schedule then no
+        // longer counts as stuck.
         if head.is_paused_by_failure && head.failed_runs > 0 {
             return alloc::vec!["SchedulePausedByFailure".into()];
         }
@@ -203,7 +208,7 @@ pub fn keyword_list(words: &[String]) -> Payload {
 }
 
 /// Returns whether actions accumulate behind an open run. A backfill is meant to wait in the buffer, so a manual action
-/// counts only if it became due after the latest start.
+/// (from a backfill or a trigger) counts only if it became due after the latest start.
 fn is_backed_up(head: &ScheduleHead) -> bool {
     let has_run = !head.running.is_empty() || head.starting.iter().any(|start| !start.overlapping);
     let last_start = head
@@ -234,7 +239,8 @@ fn workflow_type(run: &Run) -> &str {
     run.started.workflow_type.as_ref().map_or("", |known| &known.name)
 }
 
-/// Code that polls by failing marks its failures as benign.
+/// Returns whether the application has marked the failure as benign. Code that polls by failing and retrying does so,
+/// and is not stuck.
 fn is_benign(failure: &Failure) -> bool {
     matches!(
         &failure.failure_info,
@@ -242,7 +248,8 @@ fn is_benign(failure: &Failure) -> bool {
     )
 }
 
-/// Takes the cause from the first attempt, because SDKs let the later attempts of a failing task time out.
+/// Returns the reason for a workflow task that keeps failing. The cause is that of the first attempt, because SDKs let
+/// the later attempts of a failing task time out.
 fn of_workflow_task(run: &Run) -> Option<String> {
     if run.head.workflow_task_problems < FAILURES_MIN {
         return None;

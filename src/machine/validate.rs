@@ -37,6 +37,11 @@ use crate::context::Limits;
 pub const BLOB_TOO_LARGE: &str = "Blob data size exceeds limit. (setting: limit.blobSize.error)";
 pub(crate) const MEMO_TOO_LARGE: &str = "Memo size exceeds limit. (setting: limit.memoSize.error)";
 
+/// The `default_name` for [`task_queue`] if the request must name its task queue.
+pub const NO_DEFAULT_NAME: &str = "";
+/// The `parent` for [`internal_queue_access`] if the request does not come from a workflow.
+pub const NO_PARENT_QUEUE: &str = "";
+
 /// Durations are capped at 100 years.
 const DURATION_SECONDS_MAX: i64 = 100 * 365 * 24 * 3600;
 
@@ -54,7 +59,8 @@ pub fn required(value: &str, what: &str, limits: &Limits) -> Result<(), String> 
 /// Rejects a new workflow's id if it would address a schedule or a standalone Nexus operation.
 pub(crate) fn unreserved_workflow_id(workflow_id: &str) -> Result<(), String> {
     match EntityKind::of(workflow_id) {
-        // An id that addresses a standalone activity is rejected by the frontend, or else when the start is dispatched.
+        // The prefix of standalone activities is not rejected here. The frontend rejects such an id, and so does
+        // `dispatch.rs`, which passes no workflow start to an activity's entity.
         EntityKind::Workflow | EntityKind::Activity => Ok(()),
         kind @ (EntityKind::Schedule | EntityKind::NexusOperation) => Err(format!(
             "workflow ID cannot start with reserved prefix {}",
@@ -99,7 +105,7 @@ pub fn update<'a>(request: Option<&'a Request>, limits: &Limits) -> Result<&'a R
     Ok(request)
 }
 
-/// Checks the names of the Nexus operation whose handler sent a request.
+/// Checks the lengths of the endpoint, service and operation names that a request carries if a Nexus handler sent it.
 pub(crate) fn serialization_context(
     context: Option<&PropagatedSerializationContext>,
     limits: &Limits,
@@ -241,7 +247,8 @@ pub(crate) fn user_metadata(metadata: Option<&UserMetadata>, limits: &Limits) ->
     Ok(())
 }
 
-/// Checks the size of a versioning override. It is stored in the run's head record, which every workflow task reads.
+/// Checks the size of a versioning override. It is stored in the row with the run's scalar state, which every workflow
+/// task reads.
 pub(crate) fn versioning_override(wanted: Option<&VersioningOverride>, limits: &Limits) -> Result<(), String> {
     // SDKs send the same version in several fields, so allow for four ids.
     let bytes = encoded_len(wanted);

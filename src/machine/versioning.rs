@@ -3,14 +3,14 @@
 //! # Contract
 //! Inside the server a version is the string `name:build`, and the empty string stands for unversioned workers.
 //!
-//! Each task has a *key version*, which is part of the key of its backlog row. It depends only on the state of the run,
-//! so a change to a queue's routing does not rewrite any rows:
+//! Each task has a *key version*, which is part of the key of its *backlog row* (the stored task that waits for a
+//! worker). It depends only on the state of the run, so a change to a queue's routing does not rewrite any rows:
 //!
 //! | Key version | The task goes to |
 //! |---|---|
 //! | empty | the queue's current or ramping version, chosen by the workflow id |
 //! | [`RAMPING_KEY`] | the queue's ramping version if it has one, and otherwise as above |
-//! | a version | that version; an activity whose queue is not part of it is *independent*, and goes as if unpinned |
+//! | a version | that version; but an activity whose queue is not part of the version goes as if unpinned |
 
 use alloc::format;
 use alloc::string::String;
@@ -62,7 +62,8 @@ impl Route {
         let is_pinned = parse(key_version).is_some_and(|pinned| {
             kind != TaskKind::Activity || lookup.version_has_queue(namespace_id, &pinned, kind, queue)
         });
-        // In a start queue, the version is a lane.
+        // In a start queue, this field names a group of waiting runs (`start_queue::Lane`) instead of a version, so no
+        // routing applies.
         if is_pinned || kind == TaskKind::StartQueue {
             return Self::to(Target {
                 version: key_version.into(),

@@ -12,12 +12,12 @@
 //! | `ExportCopying` | copies settings and closed runs, and checks the rest | continues at the reported position |
 //! | `ExportDraining` | waits for running activities | keeps waiting |
 //! | `ExportQuiescing` | waits for workflow tasks and messages | keeps waiting |
-//! | `ExportHeld` | checks again after a fence, and copies the rest | starts over, unless the copy is complete |
+//! | `ExportHeld` | fences the shards, checks again, and copies the rest | starts over, unless the copy is complete |
 //! | `ExportUndoing` | deletes a copy that has open runs | starts over |
 //!
-//! The namespace in Temporal records how complete the copy is (`target::Stage`), and a complete copy is never deleted.
-//! This stops a deposed leader that is still undoing an export from deleting a copy that a later export has handed over
-//! to Temporal.
+//! Fencing ensures that no shard still acts on metadata from before the hold. The namespace in Temporal records how
+//! complete the copy is (`target::Stage`), and a complete copy is never deleted. This stops a deposed leader that is
+//! still undoing an export from deleting a copy that a later export has handed over to Temporal.
 
 mod blockers;
 mod dry_run;
@@ -74,7 +74,8 @@ const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The phase `ExportCopying` has caught up once a round finds at most this many closed runs to copy.
 const CAUGHT_UP_RUNS: usize = 100;
 /// A single workflow task or message may keep clients waiting for `--max-pause` divided by this number, but at least
-/// for `QUIESCE_TIME_MIN`. With the default pause, that is short enough for client calls not to time out.
+/// for `QUIESCE_TIME_MIN`. After that, the export may end the pause and try again later. With the default pause, the
+/// wait is short enough for client calls not to time out.
 const QUIESCE_PARTS: u32 = 15;
 const QUIESCE_TIME_MIN: Duration = Duration::from_secs(4);
 /// The longest time for which open runs are copied before their total copy time is estimated.
@@ -101,6 +102,7 @@ type Result<T> = std::result::Result<T, Error>;
 struct Export<'a> {
     ctx: &'a Context,
     id: &'a str,
+    /// The number of this export in the migration's record. A change that names an earlier attempt has no effect.
     attempt: u64,
     target: Target,
     rename: Rename,
@@ -118,7 +120,8 @@ struct ExportJob(Context);
 impl LeaderJob for ExportJob {
     const JOB: Job = Job::Exports;
 
-    /// Works on one export until it ends or is superseded. The export retries its own steps.
+    /// Works on one export until it ends or is superseded. It is superseded when its attempt, endpoint or options
+    /// change, when it must be undone, or when another export has priority. The export retries its own steps.
     async fn pass(&mut self) -> Outcome {
         let restart_key = |id: &str, migration: &Migration| {
             (
@@ -167,7 +170,7 @@ impl LeaderJob for ExportJob {
     }
 }
 
-/// Returns the export to work on. One that is pausing applications has priority.
+/// Returns the export to work on. An export that is pausing applications has priority.
 fn current(view: &MetaView) -> Option<(Namespace, Migration)> {
     let records = view.namespaces().map(|entry| &entry.record);
     let unfinished = records.filter(|record| is_unfinished(record.migration_phase()));
@@ -265,6 +268,8 @@ impl Context {
             ),
         };
         let findings = vec![self.finding(finding::Kind::Note, format!("namespace {name} in Temporal"), message)];
+        // The export must stop even if the report is lost. If the phase change fails, the job's next pass repeats the
+        // undo.
         let progress = migration.progress.clone().map(|progress| Progress {
             error: String::new(),
             export_position: None,
@@ -326,8 +331,8 @@ impl Context {
         ))
     }
 
-    /// Fails if a worker polls the namespace in Temporal. It would run tasks before the export has committed. Only the
-    /// task queues of the latest open runs are checked.
+    /// Fails if a worker polls the namespace in Temporal, because that worker would run tasks before the export has
+    /// committed. Only the task queues of the latest open runs are checked.
     async fn check_no_workers(&self, id: &str, target: &Target) -> Result<()> {
         let runs = self
             .visibility
@@ -373,6 +378,8 @@ impl Export<'_> {
                 return Ok(());
             }
             let options = migration.options.required("Migration.options")?;
+            options.drain_timeout.required("Options.drain_timeout")?;
+            options.pause_max.required("Options.pause_max")?;
 
             let step = if phase == Phase::ExportCopying {
                 pause_end = None;
@@ -434,7 +441,7 @@ impl Export<'_> {
 
     /// Fails now if the export is certain to fail later, so that applications are not paused in vain.
     async fn check_feasible(&self, options: Options) -> Result<Vec<blockers::Blocker>> {
-        // This comes first, because the search for blockers reads every open run in one call.
+        // Check the number of open runs first, because the search for blockers reads all of them in one call.
         let (count, pause) = self.ctx.expected_pause(self.id).await?;
         blockers::check_copy_time(count, pause.shortest, pause_max(options))?;
         self.state.lock().shortest_pause = pause.shortest;
@@ -443,8 +450,8 @@ impl Export<'_> {
     }
 
     /// Waits for the activities, workflow tasks and messages that are in progress now, so that a long-running one does
-    /// not hold up applications later. (A workflow task lasts as long as its local activities.) Does nothing if the
-    /// pause itself would wait for them at least as long.
+    /// not hold up applications later. (A workflow task lasts as long as its local activities.) Does nothing if
+    /// `--drain-timeout` is no longer than the time that the pause itself would wait for them.
     async fn await_lasting_work(&self, options: Options) -> Result<()> {
         if drain_timeout(options) <= quiesce_time(options) {
             return Ok(());
@@ -464,8 +471,8 @@ impl Export<'_> {
         Ok(())
     }
 
-    /// Measures how fast open runs are being copied, and fails if they would not fit into the pause. Otherwise it never
-    /// completes.
+    /// Measures how fast open runs are being copied, and fails if they would not fit into the pause. If they fit, the
+    /// future never completes, so the caller races it against the copying.
     async fn watch_speed(&self, options: Options) -> Result<()> {
         let before = self.state.lock().progress.runs_copied;
         let sample_time = SPEED_SAMPLE_TIME_MAX.min(pause_max(options) / 4);
@@ -514,7 +521,7 @@ impl Export<'_> {
         }
     }
 
-    /// Completes when the pause must end, because an activity would time out.
+    /// Fails once an activity in `found` would time out, so that the pause ends. Never returns `Ok`.
     async fn watch_deadlines(&self, found: &[blockers::Blocker], options: Options) -> Result<()> {
         loop {
             blockers::check_deadlines(found, options, self.ctx.clock.wall(), Duration::ZERO, Duration::ZERO)?;
@@ -561,7 +568,7 @@ impl Export<'_> {
         stage.filter(|stage| allowed.contains(stage)).ok_or_else(|| {
             let name = &self.rename.to_name;
             Error::Permanent(format!(
-                "namespace {name} in Temporal was deleted, or changed by another export"
+                "namespace {name} in Temporal was deleted, or changed by another export; export again"
             ))
         })
     }
@@ -602,7 +609,7 @@ impl Export<'_> {
         Error::Permanent(format!("--max-pause has passed, and {reason}"))
     }
 
-    /// Repeats a step that has failed for a transient reason.
+    /// Runs a step, and repeats it for as long as it fails for a transient reason.
     async fn retry<T, F: Future<Output = Result<T>>>(&self, step: impl Fn() -> F) -> Result<T> {
         let mut retries = RETRY.begin();
         loop {

@@ -1,7 +1,7 @@
 //! Moves a namespace from Temporal into this cluster (a *migration*), or from this cluster to Temporal (an *export*).
 //!
 //! The CLI runs [`plan`] to report what a migration would do. The metadata leader runs [`job`], which copies a
-//! namespace and then takes it over in a *cutover*, and [`export`]. Both [`plan`] and [`job`] read Temporal through
+//! namespace and then takes it over in a cutover, and [`export`]. Both [`plan`] and [`job`] read Temporal through
 //! [`source`]. `docs/internals/migration.md` explains the design.
 //!
 //! # Contract

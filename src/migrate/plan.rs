@@ -1,10 +1,13 @@
 //! Builds the report of `bristlecone migrate plan`: what a migration would copy, how long it would take, and what would
 //! block it. This runs in the CLI, and needs no cluster.
 //!
+//! A cutover makes writes wait for a short *pause*. A *finding* is a blocker or a warning. An unsettled run becomes a
+//! blocker if its work in Temporal stalls.
+//!
 //! # Contract
-//! Planning only reads, at a bounded rate and one page of runs at a time. It uses the copier's reader and the shards'
-//! importer, so it refuses the same things. Every open run is read. Unless the plan is thorough, closed runs are only
-//! sampled.
+//! Planning only reads, at a bounded rate and one page of runs at a time. It reads Temporal and imports runs with the
+//! same code as a real migration, so it refuses the same things. Every open run is read. Unless the plan is thorough,
+//! closed runs are only sampled.
 
 mod trial;
 
@@ -32,15 +35,17 @@ use crate::source::{
 use crate::temporal::{Client, Temporal};
 use crate::throttled::{Caller, Throttled};
 
-/// The most runs or schedules that are read at a time, here and, for the estimate, in a cutover.
+/// The most runs or schedules that a plan reads at a time. The estimate of the pause assumes the same number for a
+/// cutover.
 const READS_MAX: u32 = 8;
 /// How many closed runs are read for a plan that is not thorough.
 const SAMPLE_RUNS: u64 = 100;
 /// How many findings of one kind are kept.
 const EXAMPLES_MAX: usize = 10;
-/// What a cutover's commits and fences take, without any copying.
+/// The part of a cutover's pause that does not depend on copying: its metadata commits, and the wait for all shards to
+/// see them.
 const PAUSE_BASE: Duration = Duration::from_millis(500);
-/// The calls for a run's state and for the first page of its history.
+/// The calls that copying a run takes: one for its state, and one for the first page of its history.
 const CALLS_PER_RUN: u64 = 2;
 /// The default of a cutover's `--max-pause`.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -59,7 +64,7 @@ pub struct Options {
     pub is_thorough: bool,
     /// The most calls per second, for planning and for the estimate of the copy.
     pub rate: u32,
-    /// The runs that closed before this Unix time in nanoseconds stay behind. 0 if all move.
+    /// Runs that closed before this Unix time, in nanoseconds, are not migrated. 0 migrates all runs.
     pub closed_since: i64,
     /// The current Unix time in nanoseconds.
     pub now: i64,
@@ -98,7 +103,7 @@ pub struct Plan {
     pub export_blocker: Option<String>,
     /// How long an export of the namespace, as it is now, would make calls wait.
     pub export_pause: ExpectedPause,
-    /// What cannot move or changes, by kind.
+    /// What cannot be migrated, and what the migration changes, by the kind of finding.
     pub findings: BTreeMap<String, Findings>,
 }
 
@@ -162,7 +167,7 @@ pub async fn build(connection: Arc<dyn Temporal>, options: &Options, report: imp
     let client = Client::new(Arc::clone(&throttled) as Arc<dyn Temporal>, &options.namespace);
     let api = if options.public_only { Api::Public } else { Api::Admin };
     let names = Names::default();
-    // A plan lists all blockers. Those of the server itself come from `Source::check` below.
+    // A plan lists all blockers. So an unsupported server is opened anyway, and `Source::check` reports it below.
     let source = Source::open_even_if_unsupported(client.clone(), api, names.clone()).await?;
     let plan = Plan {
         version: source.version().to_owned(),
@@ -189,6 +194,7 @@ pub async fn build(connection: Arc<dyn Temporal>, options: &Options, report: imp
     planner.find_stalled_runs().await?;
     planner.plan.estimate(options.rate, run_call);
     let mut findings = planner.source.check().await?;
+    // A plan has no cluster id, so a record of any cluster's cutover is a blocker.
     findings.extend(planner.source.check_handover(""));
     findings.extend(preparations(&planner.plan, &queues, names.endpoints()));
     for finding in findings {
@@ -241,7 +247,7 @@ impl Plan {
             .any(|finding| finding.is_blocking)
     }
 
-    /// Derives the durations from the counts. `call_time` is how long Temporal takes to read a run.
+    /// Derives the durations from the counts. `call_time` is how long one call to Temporal takes on average.
     fn estimate(&mut self, rate: u32, call_time: Duration) {
         let calls = (self.open.count + self.closed.count) * CALLS_PER_RUN;
         self.copy_time = Duration::from_secs(calls.div_ceil(u64::from(rate.max(1))));
@@ -312,7 +318,7 @@ impl Planner<'_> {
         if self.unsettled.len() < UNSETTLED_MAX {
             self.unsettled.extend(unsettled);
         }
-        // One that has closed since it was listed is in the next listing.
+        // A run that has closed since it was listed is counted later, in the listing of closed runs.
         if run.is_open() {
             self.add_open_run(&run);
         }
@@ -447,14 +453,14 @@ async fn try_import(source: &Source, run: &Run, now: i64) -> Result<()> {
             .apply(Kind::Run(part.into()))
             .map_err(|rejection| refusal(&run.subject(), &rejection))
     };
-    // The last page goes with the state, as in a copy.
+    // Hold back the last page and apply it together with the state, as a real migration does.
     let mut history = source.history(run, 1);
     let mut last = Vec::new();
     loop {
         match history.next().await {
             Ok(Some(page)) if last.is_empty() || page.is_empty() => last.extend(page),
             Ok(Some(page)) => apply(std::mem::replace(&mut last, page), None)?,
-            // The check of the namespace names a reserved id.
+            // `Source::check` already reports workflows with a reserved id.
             Ok(None) if EntityKind::of(&run.workflow_id) != EntityKind::Workflow => return Ok(()),
             Ok(None) => return apply(last, Some(run.state.clone())),
             // Neither a deleted run nor a new search attribute blocks a migration.
@@ -484,7 +490,8 @@ async fn read_schedule(source: Source, id: String, now: i64) -> Result<bool> {
     Ok(true)
 }
 
-/// Describes a rejection of the importer. A plan does not know the cluster's limits, so exceeding one is only a note.
+/// Describes a rejection of the importer. A plan does not know the cluster's limits, so exceeding a limit is only a
+/// warning.
 fn refusal(subject: &str, rejection: &Rejection) -> Error {
     Error::Refused(if rejection.code == code::FAILED_PRECONDITION {
         warning(

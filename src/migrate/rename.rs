@@ -1,8 +1,8 @@
 //! Rewrites the references to a namespace in history events. Exports and workflow restores use this when a run moves to
 //! a namespace with another name or id.
 //!
-//! Both must be rewritten: servers use the id to find parents and children, and SDKs compare the name with their
-//! commands during a replay.
+//! Both the name and the id must be rewritten: servers use the id to find parents and children, and SDKs compare the
+//! name with their commands during a replay.
 
 use bristlecone_proto::temporal::api::common::v1::link::Variant;
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
@@ -22,12 +22,14 @@ pub struct Rename {
 }
 
 impl Rename {
-    /// Points the event's references to the old namespace at the new one. Those to other namespaces stay.
+    /// Points the event's references to the old namespace at the new one. References to other namespaces are left
+    /// unchanged.
     pub fn apply(&self, event: &mut HistoryEvent) {
         if let Some(A::WorkflowExecutionStartedEventAttributes(started)) = &mut event.attributes
             && self.from_id != self.to_id
         {
-            // Each namespace counts the revisions of its deployments, and a run ignores any that is below its own.
+            // Each namespace counts the revisions of its deployments, and a run ignores any revision below its own. So
+            // reset the run's revision, which came from the old namespace.
             if let Some(inherited) = &mut started.inherited_auto_upgrade_info {
                 inherited.source_deployment_revision_number = 0;
             }
@@ -46,7 +48,8 @@ impl Rename {
             return;
         };
         let has_ids = !id.is_empty() && !self.from_id.is_empty();
-        // A request within a namespace may have only its id, which a history file does not identify.
+        // An event about a workflow in the same namespace may have only the namespace's id, and a history file does not
+        // say which id is its own. So a reference without a name is taken to mean the old namespace.
         let is_unnamed = name.is_empty() && !id.is_empty() && self.from_name != self.to_name;
         let has_old_name = !name.is_empty() && *name == self.from_name;
         let is_old = if has_ids {

@@ -9,7 +9,7 @@
 //! therefore agree even if the run changes in between.
 //!
 //! The state normally comes from Temporal's admin service. The public API does not show the request ids of signals, or
-//! buffered events. With that API, a run with a started workflow task is *unsettled*: it must be read again before a
+//! buffered events. With that API, a run with a started workflow task is unsettled: it must be read again before the
 //! cutover.
 
 mod check;
@@ -66,14 +66,17 @@ use crate::temporal::{Client, IDENTITY};
 
 /// The number of items to ask for in a page of a listing.
 const PAGE_SIZE: i32 = 500;
+/// The run id that selects a workflow's current run.
+pub(crate) const CURRENT_RUN: &str = "";
 
 /// A namespace at Temporal. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Source {
     client: Client,
     version: Arc<str>,
+    /// Runs are read through Temporal's admin service.
     has_admin: bool,
-    /// Its visibility store accepts queries.
+    /// Temporal's visibility store accepts queries.
     has_queries: bool,
     /// The admin service was asked for, but is not used, because it could make updates hang.
     endangers_updates: bool,
@@ -110,7 +113,7 @@ pub enum Error {
     /// A run has a search attribute that was added after the settings were read. Call [`Source::refresh`].
     #[error("the namespace's search attributes have changed")]
     Stale,
-    /// It cannot move as it is.
+    /// A run, a schedule or the namespace cannot be migrated in its current state.
     #[error("{}: {}; {}", .0.subject, .0.problem, .0.remedy)]
     Refused(SourceFinding),
 }
@@ -171,8 +174,8 @@ impl Source {
         }
     }
 
-    /// Like [`Source::open`], but accepts an unsupported server, which [`Source::check`] then reports as a blocker. An
-    /// untested release is read through the public API.
+    /// Like [`Source::open`], but accepts an unsupported server, which [`Source::check`] then reports as a blocker. A
+    /// Temporal release that we have not tested is read through the public API.
     pub(crate) async fn open_even_if_unsupported(client: Client, api: Api, names: Names) -> Result<Self> {
         let version = read_version(&client).await?;
         let release = Release::of(&version);
@@ -233,7 +236,8 @@ impl Source {
         self.release().has(ability)
     }
 
-    /// Returns whether reading an open run makes its pending queries and updates start over.
+    /// Returns whether reading an open run evicts it from Temporal's cache, which makes its pending queries and updates
+    /// start over.
     pub(crate) fn evicts_runs(&self) -> bool {
         self.has_admin && !self.has(Ability::ReadWithoutEviction)
     }
@@ -355,7 +359,8 @@ impl Source {
         })
     }
 
-    /// Calls one of the two older listings. Their messages are wire-compatible.
+    /// Calls `ListOpenWorkflowExecutions` or `ListClosedWorkflowExecutions`. Their messages are wire-compatible, so one
+    /// pair of types serves both.
     async fn list_without_query(
         &self,
         method: &str,
@@ -457,7 +462,8 @@ async fn describe_cluster(client: &Client) -> std::result::Result<wire::Describe
     client.admin("DescribeCluster", &()).await
 }
 
-/// Refuses a Bristlecone server as the source, also behind a proxy that drops the header of a migration's calls.
+/// Refuses a Bristlecone server as the source, even behind a proxy that drops the `MIGRATION_HEADER`, by which a node
+/// normally recognizes and rejects a migration's calls.
 async fn check_is_temporal(client: &Client) -> Result<()> {
     match client.workflow::<GetClusterInfoResponse>("GetClusterInfo", &()).await {
         Ok(cluster) if cluster.persistence_store.starts_with("bristlecone") => {
@@ -470,7 +476,7 @@ async fn check_is_temporal(client: &Client) -> Result<()> {
     }
 }
 
-/// Returns whether updates are turned on, by polling one that does not exist.
+/// Returns whether updates are turned on, by polling an update that does not exist.
 async fn allows_updates(client: &Client) -> Result<bool> {
     let workflow_execution = Some(WorkflowExecution {
         workflow_id: IDENTITY.into(),
@@ -534,7 +540,7 @@ fn unless_missing<T>(outcome: std::result::Result<T, Status>) -> Result<Option<T
     }
 }
 
-/// Drops a time that is not set. Temporal sometimes writes the year 1 or 1970 for one.
+/// Drops a time that is not set. Temporal sometimes writes the year 1 or 1970 for an unset time.
 fn if_set(time: Option<Timestamp>) -> Option<Timestamp> {
     time.filter(|time| time.seconds > 0)
 }

@@ -1,5 +1,5 @@
-//! The interface through which migrations, exports and the migration proxy call a Temporal frontend. Production
-//! connects over gRPC, and the simulation substitutes its own Temporal.
+//! The interface through which migrations, exports and the migration proxy (which forwards clients' calls during a
+//! migration) call a Temporal frontend. Production connects over gRPC, and the simulation substitutes its own Temporal.
 //!
 //! # Contract
 //! A [`Temporal`] carries bytes, and never retries. A status that Temporal sent is returned as it is, with its details.
@@ -29,11 +29,12 @@ pub const WORKFLOW_SERVICE: &str = "/temporal.api.workflowservice.v1.WorkflowSer
 pub const OPERATOR_SERVICE: &str = "/temporal.api.operatorservice.v1.OperatorService/";
 /// The start of the paths of Temporal's admin service.
 pub const ADMIN_SERVICE: &str = "/temporal.server.api.adminservice.v1.AdminService/";
-/// The header of every call to Temporal. A node rejects a call that has it, so a wrong address cannot cause a loop.
+/// The header of every call to Temporal. A Bristlecone node rejects a call that has this header, so a wrong address
+/// cannot make a cluster forward calls to itself.
 pub const MIGRATION_HEADER: &str = "bristlecone-migration";
 /// The identity in the changes that a migration makes in Temporal.
 pub(crate) const IDENTITY: &str = "bristlecone-migrate";
-/// The limit on a response. It is that of Temporal's own clients.
+/// The largest response that is accepted. Temporal's own clients have the same limit.
 pub const RESPONSE_BYTES_MAX: usize = 128 << 20;
 /// The timeout of a [`Client`]'s calls.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -62,7 +63,8 @@ pub struct Call {
     pub metadata: MetadataMap,
     /// The encoded request.
     pub request: Bytes,
-    /// Enforced here, and sent to Temporal, which ends a long poll shortly before it.
+    /// The call's timeout. The connection enforces it and sends it to Temporal, which ends a long poll shortly before
+    /// it expires.
     pub timeout: Duration,
     /// Whether the call may wait for a task or an event. Other calls never queue behind such calls.
     pub may_wait: bool,

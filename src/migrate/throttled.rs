@@ -17,8 +17,8 @@ use tonic::{Code, Status};
 
 use crate::temporal::{Call, Temporal};
 
-/// The beginnings of the methods that read Temporal's visibility store. By default it allows ten of them per second,
-/// which the applications need too.
+/// The beginnings of the methods that read Temporal's visibility store. By default Temporal allows ten such *listings*
+/// per second, and the applications need some of them too.
 const LISTINGS: [&str; 6] = [
     "/ListWorkflowExecutions",
     "/ListOpen",
@@ -27,6 +27,7 @@ const LISTINGS: [&str; 6] = [
     "/ListWorkerDeployments",
     "/Count",
 ];
+/// The rate of listings is the rate of calls divided by this, but at least `LISTING_RATE_MIN` per second.
 const CALLS_PER_LISTING: f64 = 100.0;
 const LISTING_RATE_MIN: f64 = 2.0;
 const RETRY: RetryPolicy =
@@ -49,8 +50,8 @@ pub(crate) enum Caller {
     /// `migrate plan`. It only reads, and has no retries of its own, so every transient error is retried here.
     Plan,
     /// The migration or export of the namespace with this id. It retries failed steps itself. Only Temporal's rate
-    /// limits are retried here, because a step of many calls might otherwise never finish. While applications wait for
-    /// the job, only listings are limited.
+    /// limits are retried here, because a step of many calls might otherwise never finish. While the job has paused the
+    /// applications' tasks or schedules, only listings are rate-limited, so that the pause stays short.
     Job(Meta, String),
 }
 

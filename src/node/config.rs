@@ -1,4 +1,6 @@
 //! The startup configuration of a node.
+//!
+//! `server/builder.rs` builds it from the flags, and startup reads it.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -57,13 +59,14 @@ pub struct NodeConfig {
     pub internal_advertise: String,
     /// How the node gets its identity if the data directory is empty.
     pub role: Role,
-    /// Makes a node without an identity follow a backup, until it is promoted. `role` names the other such nodes.
+    /// Makes a node without an identity a standby of this backup, until it is promoted. The seeds in `role` are the
+    /// standby's other nodes.
     pub standby_of: Option<StandbyOf>,
-    /// The node behaves like a binary whose highest feature level is this one, and a new cluster starts at it. It is
+    /// The highest feature level that the node claims to support. A new cluster starts at this level. The value is
     /// above [`FEATURE_LEVEL_MAX`] only in tests.
     pub feature_level_max: u32,
-    /// How long a node with an empty data directory waits before it replaces a silent member that has its name. With
-    /// `None`, it waits until an operator removes that member.
+    /// How long a node with an empty data directory waits before it replaces a member that has the same name and does
+    /// not respond. With `None`, it waits until an operator removes that member.
     pub replace_after: Option<Duration>,
     /// Labels that say where the node runs. Placement spreads replicas by `region` and `zone`.
     pub locality: BTreeMap<String, String>,
@@ -75,8 +78,8 @@ pub struct NodeConfig {
     pub metrics_insecure: bool,
     /// Where the node sends traces; `None` disables them.
     pub tracing: Option<TraceOptions>,
-    /// Allows ports that other machines can reach to run without TLS or authorization. If either is configured, it
-    /// stays on.
+    /// Allows ports that other machines can reach to run without TLS or authorization. TLS and authorization stay on if
+    /// they are configured.
     pub insecure: bool,
     /// Where namespaces may archive to.
     pub archival: ArchivalOptions,
@@ -103,7 +106,7 @@ pub struct NodeConfig {
 pub struct StandbyOf {
     /// The primary's backup destination.
     pub uri: BlobUri,
-    /// The primary's id. With `None`, it is the only cluster there that has not been replaced.
+    /// The primary's id. With `None`, the standby follows the only cluster at `uri` that has not been replaced.
     pub cluster_id: Option<String>,
 }
 
@@ -133,8 +136,8 @@ pub enum Role {
         /// Internal addresses of members to ask.
         seeds: Vec<String>,
     },
-    /// Join the seeds' cluster. If all seeds respond that they have none, create one together with those that have the
-    /// same role.
+    /// Join the seeds' cluster. If all seeds respond that they are not in a cluster, create a cluster together with the
+    /// seeds whose role is also `JoinOrBootstrap`.
     JoinOrBootstrap {
         /// Internal addresses of the first members, which may include this node. A name may have several addresses.
         seeds: Vec<String>,
@@ -157,7 +160,8 @@ impl Role {
     }
 }
 
-/// A namespace that a node creates, or completes, at every start.
+/// A namespace that a node creates at every start. If it exists, the node sets its retention and adds the missing
+/// search attributes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestedNamespace {
     /// The namespace's name.
@@ -180,7 +184,7 @@ impl RequestedNamespace {
 }
 
 impl NodeConfig {
-    /// Returns whether the node requires TLS between nodes: it is configured for TLS, or has used it before.
+    /// Returns whether the node requires TLS between nodes, because TLS is configured or the node has used TLS before.
     pub fn has_peer_tls(&self) -> bool {
         self.peer_tls.is_some()
             || self
@@ -244,6 +248,6 @@ impl NodeConfig {
 
 /// The flags and files from which a node's configuration was built.
 pub trait ConfigSource: Debug + Send + Sync {
-    /// Reads and validates them again, blocking the calling thread. The messages contain no secrets.
+    /// Reads and validates the flags and files again, blocking the calling thread. The messages contain no secrets.
     fn check(&self) -> FileProblems;
 }

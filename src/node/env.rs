@@ -1,6 +1,6 @@
 //! A node's environment: network, HTTP, file system, state store, object stores, clock, randomness and tasks.
 //!
-//! The simulation supplies its own implementation of each.
+//! Startup passes these parts to the node's components. The simulation supplies its own implementation of each.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,11 +47,11 @@ pub struct Env {
     pub tasks: Tasks,
     /// Overrides the log and Raft settings. `None` selects defaults for an on-disk or in-memory node.
     pub tuning: Option<Tuning>,
-    /// Whether to serve the API on a port. If not, it is available only through [`crate::Node::service`].
+    /// Whether to serve the API on a port. If not, the API is available only through [`crate::Node::service`].
     pub api_port: bool,
     /// Serves the calls of a standby that [`crate::start()`] is running, even without an API port.
     pub standby: StandbySlot,
-    /// `None` if the store cannot be replaced, as in memory.
+    /// What a repair needs to replace a damaged state store. `None` if the store cannot be replaced, as in memory.
     pub(super) repairable: Option<Repairable>,
     /// Held while the process uses the data directory.
     _lock: Option<Arc<dyn DirLock>>,
@@ -65,7 +65,7 @@ pub struct Tuning {
     pub log: LogOptions,
     /// Settings of the Raft groups.
     pub raft: RaftConfig,
-    /// Whether a node reaches a peer through another one if it cannot connect to it.
+    /// Whether a node that cannot connect to a peer reaches the peer through a third node.
     pub uses_relays: bool,
     /// Replaces the CPU pressure, from 0 to 1, by which shards decide whether to delay commits.
     pub cpu_pressure: Option<f64>,
@@ -103,7 +103,7 @@ impl Env {
 
     /// The slow second step of [`Env::system`]: prepares the locked data directory and opens the state store.
     pub(super) fn open(config: &NodeConfig, lock: Option<Arc<dyn DirLock>>, tasks: Tasks) -> anyhow::Result<Self> {
-        // An open file takes a few kilobytes outside the cache.
+        // An open file takes a few kilobytes outside the cache, so allow one file for each 256 KiB of the memory limit.
         let open_files_max = FileBudget::current().store.min(config.memory.limit >> 18);
         let options = |base: RocksOptions| RocksOptions {
             memtable_bytes: config.memory.memtables(),
@@ -185,8 +185,8 @@ impl Env {
         self.data_dir(config)?.prepare(&config.role, &new_id(&*self.entropy))
     }
 
-    /// Replaces the state store with the one in `files`, which lets the node repair it. Call this after
-    /// [`Env::prepare`].
+    /// Replaces the state store with the store in `files`. The node can repair a store that was opened in this way.
+    /// Call this after [`Env::prepare`].
     ///
     /// # Errors
     /// The store can be neither opened nor repaired.

@@ -15,9 +15,9 @@
 //! # Contract
 //! [`launch`] and [`start()`] return once the API accepts requests. A new node waits for its cluster without a time
 //! limit, but a member starts even without a quorum. Until then, the node's ports say what it is waiting for.
-//! [`Node::stop`] shuts down gracefully. After [`Ending::Failed`] its tasks must be stopped: storage or a background
-//! task has failed, and continuing could violate the node's guarantees. A start or a running node can also end with
-//! [`Restart`]. The caller then stops the node's tasks in the same way, and starts it again.
+//! [`Node::stop`] shuts down gracefully. After [`Ending::Failed`], the node's tasks must be stopped: storage or a
+//! background task has failed, and continuing could violate the node's guarantees. A start or a running node can also
+//! end with [`Restart`]. The caller then stops the node's tasks in the same way, and starts the node again.
 
 #[cfg(test)]
 mod admission_tests;
@@ -111,7 +111,7 @@ pub enum Ending {
 /// As for [`Env::system`] and [`start()`].
 pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Result<Node> {
     let lock = Env::lock(&config)?;
-    // If the check fails, opening the directory reports the error.
+    // A file whose existence cannot be checked counts as present. Opening the directory then reports the error.
     let is_missing = |name| {
         config
             .data_dir
@@ -124,7 +124,7 @@ pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Re
     let ports = Ports::open(&config, true, resources.health(), Arc::default(), resources.tasks()).await?;
     if !has_room {
         tracing::error!("the disk is full; waiting for space");
-        ports.report("waiting for space on its full disk");
+        ports.report("waiting for free space, because its disk is full");
     }
     while !has_room {
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -196,7 +196,7 @@ impl Node {
         self.service.frontend().dynamic()
     }
 
-    /// Returns the guard of client calls.
+    /// Returns the component that authenticates, authorizes and audits client calls.
     pub fn guard(&self) -> &Arc<Guard> {
         self.service.frontend().guard()
     }
@@ -237,14 +237,15 @@ impl Node {
 /// Waits for a fatal error.
 async fn failure(fatal: &mut mpsc::UnboundedReceiver<FatalError>, env: &Env) -> FatalError {
     tokio::select! {
-        // Prefer the fatal error. A storage failure also ends tasks, and it explains more than the end of a task.
+        // Prefer the fatal error. A storage failure also ends tasks, and the storage error says more than the report
+        // that a task has ended.
         biased;
         Some(error) = fatal.recv() => error,
         reason = env.tasks.failed() => FatalError::other(reason),
     }
 }
 
-/// Flattens an error and its causes into one message, and keeps whether one of them is a full disk.
+/// Flattens an error and its causes into one message, and records whether any cause is a full disk.
 fn flatten(error: &anyhow::Error) -> FatalError {
     let is_disk_full = error.chain().any(|cause| {
         bristlecone_storage::fatal::is_disk_full(cause)

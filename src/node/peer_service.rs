@@ -1,8 +1,7 @@
 //! Serves the requests, notices and Raft messages that other nodes send to the internal port.
 //!
 //! The transport calls [`PeerHandler`], which exists from the moment the port opens. Once startup has constructed the
-//! node's components, the handler passes requests and notices to [`PeerService`], which dispatches them. A *notice* is
-//! a message that gets no response.
+//! node's components, the handler passes requests and notices to [`PeerService`], which dispatches them.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -153,7 +152,8 @@ impl Handler for PeerHandler {
         let mut startup_notices = self.startup_notices.lock();
         match self.service.get() {
             Some(service) => service.handle_notice(from.node_id, kind),
-            // These would be stale by the time they are processed, and the next ones arrive soon.
+            // Drop heartbeats and usage reports. They would be stale by the time they are processed, and new ones
+            // arrive soon.
             None if matches!(kind, notice::Kind::Heartbeat(_) | notice::Kind::Usage(_)) => {}
             None if startup_notices.len() >= STARTUP_NOTICES_MAX => {}
             None => startup_notices.push((from.node_id, kind)),
@@ -167,7 +167,8 @@ impl Handler for PeerHandler {
         let Some(groups) = self.groups.get() else {
             return async { Err("the node is starting".to_string()) }.boxed();
         };
-        // The lane only matters to the transport. The frame itself says what kind of message it is.
+        // The lane (the class of traffic) matters only to the transport, so any value will do. The message itself says
+        // what kind it is.
         groups.handle(from.node_id, RaftLane::Control, message).map(Ok).boxed()
     }
 }
@@ -231,6 +232,7 @@ impl PeerService {
             notice::Kind::Heartbeat(mut heartbeat) => {
                 self.router.peers().record_announcement(from, &heartbeat);
                 self.queues.note_stop_phase(from, heartbeat.stop_phase());
+                // Advance the sender's clock reading by the time allowed for the heartbeat's journey.
                 let age = self.router.peers().round_trip_to(from).allowance(Wait::Heartbeat);
                 heartbeat.wall = heartbeat
                     .wall

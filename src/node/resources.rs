@@ -1,9 +1,11 @@
 //! Releases a node's tasks, ports, store and directory lock, so that the process can start another node, or exit.
 //!
+//! The supervisor (`server/supervisor.rs`) creates one [`Resources`] for each start of the node.
+//!
 //! # Contract
 //! Many tasks and threads share the store and the file system, and the last to finish would close them at some later
-//! time. So [`Resources`] keeps a reference of its own, waits until that is the only one, and then closes them itself.
-//! The data directory is unlocked last, when nothing can write to it any more.
+//! time. So [`Resources`] keeps a reference of its own, waits until no other reference is left, and then closes the
+//! store and the file system itself. The data directory is unlocked last, when nothing can write to it any more.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,8 +4,10 @@
 //! # Contract
 //! A shutdown begins with a configurable delay, during which the node keeps serving. Every later step has a deadline,
 //! so by default the rest takes at most 24 seconds, with or without a quorum. A step that times out logs a warning, and
-//! its unfinished work is recovered as after a crash. The node announces each `StopPhase` to its peers in its clock
-//! broadcasts.
+//! its unfinished work is recovered as after a crash. The node announces each `StopPhase` to its peers in its
+//! heartbeats.
+//!
+//! To *withdraw* polls is to end the waiting polls early with an empty response, so that their workers poll again.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -33,7 +35,7 @@ use crate::{Env, Node, failure, reconciler};
 // All deadlines count from the end of the shutdown delay, so a step that finishes early leaves more time for the next.
 const TRANSFERRED_BY: Duration = Duration::from_secs(4);
 const WITHDRAWN_BY: Duration = Duration::from_secs(7);
-/// This deadline and the later ones are extended if the drain duration exceeds [`CALLS_TIME_DEFAULT`].
+/// This deadline and the later ones are extended if `frontend.shutdownDrainDuration` exceeds [`CALLS_TIME_DEFAULT`].
 const CALLS_FINISHED_BY: Duration = Duration::from_millis(17_500);
 const DRAINED_BY: Duration = Duration::from_secs(20);
 const FLUSHED_BY: Duration = Duration::from_secs(23);
@@ -141,7 +143,7 @@ async fn drain(ctx: &ReconcilerContext, env: &Env, service: &ApiService, running
             .present_members()
             .any(|member| ctx.peers.stop_phase(member.node_id) != StopPhase::Running)
         {
-            // Persist the soft starts now, while the other stopping nodes still wait to give their votes.
+            // Persist the soft starts now, while the other stopping nodes are still running and can form a quorum.
             drop(timeout_at(extended + DRAINED_BY, pause_shards(ctx)).await);
         }
         announce(ctx, StopPhase::Drained);
@@ -217,7 +219,7 @@ fn transfers(ctx: &ReconcilerContext) -> Vec<(u64, u64)> {
         .collect()
 }
 
-/// Returns the shards that other nodes go on serving, but that lose their quorum with this one.
+/// Returns the shards that lose their quorum when this node stops, although one of their other voters keeps running.
 fn ending_shards(ctx: &ReconcilerContext) -> Vec<GroupStatus> {
     let stays = |node| node != ctx.me && !ctx.peers.is_silent(node) && ctx.peers.stop_phase(node) == StopPhase::Running;
     let is_ending = |shard: &GroupStatus| {
@@ -263,7 +265,7 @@ async fn pause_shards(ctx: &ReconcilerContext) -> Vec<Paused> {
 fn announce(ctx: &ReconcilerContext, phase: StopPhase) {
     tracing::info!(?phase, "stopping");
     ctx.health.set_stop_phase(phase);
-    reconciler::broadcast_clock(ctx, &ctx.meta.view());
+    reconciler::broadcast_heartbeat(ctx, &ctx.meta.view());
 }
 
 async fn step(name: &str, deadline: Instant, work: impl Future<Output = ()>) {

@@ -1,4 +1,5 @@
-//! The interface of each kind of store. [`super::Store`] adds validation, limits, timeouts, retries and metrics.
+//! The interface that each kind of object store implements: a cloud bucket, a directory, and the simulated store.
+//! [`super::Store`] adds validation, limits, timeouts, retries and metrics.
 
 use std::fmt::Debug;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! A directory as an object store: one file per object.
+//! A directory as an object store: one file per object. It is the backend of a `Store` with a `file://` URI.
 //!
 //! # Contract
 //! - A file is written in a staging directory, synced, and renamed, and then its directory is synced. A crash leaves
@@ -179,7 +179,7 @@ impl Tree {
         let dir = self.open_dir(parent)?;
         unlinkat(&dir, name, AtFlags::empty())?;
         dir.sync_all()?;
-        // Remove the directories that have become empty. The first one that is not ends the loop.
+        // Remove the directories that have become empty. The first directory that is not empty ends the loop.
         while !parent.is_empty() {
             let (above, name) = split(parent);
             if self
@@ -204,7 +204,7 @@ impl Tree {
             let Some(child) = if_exists(open_entry(&dir, name, OFlags::DIRECTORY))? else {
                 continue;
             };
-            // A crash can leave an empty directory behind.
+            // A crash can leave an empty directory behind, so list a directory only if it has an object.
             let mut first = Vec::new();
             collect(&child, "", "", 1, &mut first)?;
             names.extend(first.first().map(|_| name.to_string()));
@@ -265,7 +265,7 @@ fn collect(dir: &File, prefix: &str, after: &str, limit: usize, found: &mut Vec<
     };
     let mut last = String::new();
     while found.len() < limit {
-        // Directories can be empty, so this many entries may not be enough.
+        // Directories can be empty, so this many entries may not be enough, and the loop then reads more.
         let wanted = limit - found.len() + 1;
         let batch = entries(dir, wanted, |entry| entry > last.as_str() && is_ahead(entry))?;
         let is_last = batch.len() < wanted;

@@ -154,7 +154,8 @@ pub fn open(name: &str, object: &[u8], keys: Option<&Keys>) -> Result<Bytes, Err
         (Some(id), None) => Err(Error::Key(format!(
             "{name} is encrypted with key {id}; pass the file with that key as --key-file"
         ))),
-        // Otherwise anyone who can write to the store could substitute a backup.
+        // Reject an unencrypted object if there is a key. Otherwise anyone who can write to the store could substitute
+        // a backup.
         (None, Some(_)) => Err(Error::Key(format!(
             "{name} is not encrypted, but a key file was given; if this backup was taken without a key, omit \
              --key-file and unset BRISTLECONE_BACKUP_KEY_FILE, and otherwise do not trust it"

@@ -2,9 +2,11 @@
 
 use super::Error;
 
-/// Starts the names of probes and unfinished files. No key contains it, so listings skip them.
+/// Starts the names of unfinished files, and of the objects that test access to a store. No key contains it, so
+/// listings skip them.
 pub(super) const RESERVED: char = '~';
-/// Together with the longest prefix of a URI, this is the limit of all three clouds: 1,024 bytes.
+/// With the longest path that a store's URI may add in front, a name then fits in 1,024 bytes, which is the limit of
+/// all three clouds.
 const KEY_BYTES_MAX: usize = 760;
 /// The longest file name on common file systems.
 const SEGMENT_BYTES_MAX: usize = 255;

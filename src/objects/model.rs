@@ -45,8 +45,7 @@ pub enum Fault {
     /// It succeeds after this delay.
     Delay(Duration),
     /// It fails with `Unavailable` immediately, but a write takes effect after this delay, even if the caller has
-    /// crashed.
-    /// With a delay of zero, only the response is lost.
+    /// crashed. With a delay of zero, only the response is lost.
     LandLate(Duration),
 }
 
@@ -55,7 +54,7 @@ type FaultRule = Box<dyn FnMut(Call<'_>) -> Option<Fault> + Send>;
 struct State {
     clock: Arc<dyn Clock>,
     objects: BTreeMap<String, (Bytes, UnixNanos)>,
-    /// Writes that have yet to land, by due time and request number. `None` deletes the object.
+    /// Writes that have yet to take effect, by due time and request number. `None` deletes the object.
     late: BTreeMap<(Instant, u64), (String, Option<Bytes>)>,
     rule: Option<FaultRule>,
     sequence: u64,
@@ -224,7 +223,7 @@ impl State {
     }
 }
 
-/// Returns what the caller sees of a fault, when it sees it.
+/// Waits for as long as the fault delays the response, and then returns the error that it causes, if any.
 async fn suffer(fault: Option<Fault>) -> Result<(), Error> {
     match fault {
         None => tokio::task::yield_now().await,

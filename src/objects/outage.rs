@@ -16,9 +16,10 @@ const RETRY: RetryPolicy = RetryPolicy::exponential(
     Duration::from_millis(200),
     Duration::from_secs(10),
 );
-/// Even the shortest limit bridges a dropped connection, as a store without an [`OutageRetry`] does.
+/// A shorter limit is raised to this, so that a dropped connection is still retried, as it is without an
+/// [`OutageRetry`].
 const LIMIT_MIN: Duration = Duration::from_millis(600);
-/// The failures of a call that are not yet reported as an outage.
+/// How many failures of a call are retried before they are reported as an outage.
 const UNREPORTED_FAILURES: u32 = 2;
 /// The shortest time between two reports, however many calls are waiting.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);

@@ -1,4 +1,6 @@
-//! Calls to one object store, with validation, limits, timeouts, retries and metrics.
+//! Calls to one object store, with validation, limits, timeouts, retries and metrics. Backups and archives get a
+//! [`Store`] from [`crate::Stores::open`]. It passes each call to a *backend*: a cloud bucket, a directory or the
+//! simulated store.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -25,7 +27,7 @@ const CALLS_MAX: usize = 64;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// The slowest transfer that does not time out.
 const BYTES_PER_SECOND_MIN: u64 = 128 << 10;
-/// Timeout of a whole probe. An operator or an RPC is waiting for it.
+/// Timeout of a whole [`Store::probe`]. It is short, because an operator or an RPC is waiting.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 /// These retries cover a dropped connection or a throttled request, but not an outage. An attempt that has timed out is
 /// not retried.
@@ -240,6 +242,7 @@ impl Store {
         Box::pin(async move {
             let prefix = self.prefix(dir)?;
             let attempt = || async {
+                // The backend may need several requests for this, so it gets more time.
                 let names = within(3 * REQUEST_TIMEOUT, self.backend.list_dirs(&prefix)).await?;
                 if names.len() > DIRS_MAX {
                     return Err(Error::Invalid(format!(

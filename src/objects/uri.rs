@@ -1,8 +1,9 @@
 //! Parses and compares the URIs of object stores, such as `s3://BUCKET/PATH`.
 //!
 //! # Contract
-//! A URI is reduced to one canonical form when it is parsed, and both the allow-list and the client use only that form.
-//! A URI cannot hold a secret or an endpoint. Errors do not repeat a rejected URI, because it might contain a secret.
+//! A URI is reduced to one canonical form when it is parsed, and both the check against allowed locations
+//! ([`BlobUri::is_within`]) and the client use only that form. A URI cannot hold a secret or an endpoint. Errors do not
+//! repeat a rejected URI, because it might contain a secret.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug, Display, Formatter};
@@ -92,7 +93,7 @@ impl BlobUri {
         self.has_same_bucket(prefix) && self.prefix.starts_with(&prefix.prefix)
     }
 
-    /// Returns the location that is to `to` what this one is to `from`, or `None` if this one is not within `from`.
+    /// Returns this URI with its prefix `from` replaced by `to`, or `None` if this URI is not within `from`.
     ///
     /// # Errors
     /// The result is too long.

@@ -1,4 +1,6 @@
 //! The built-in search attributes, and the resolution of names in a query to attributes.
+//!
+//! A *printed filter* is the text form in which a filter is sent to other nodes (`display.rs`).
 
 use std::collections::BTreeMap;
 
@@ -66,8 +68,8 @@ pub const STUCK: &str = stuck::ATTRIBUTE;
 /// Attribute that names the queues on which a run has a waiting task, as `WorkflowTask:QUEUE` or `Activity:QUEUE`. It
 /// is not stored: a search adds it to the records that it tests.
 pub const WAITING_FOR: &str = "BristleconeWaitingFor";
-/// Attribute with those values of [`WAITING_FOR`] whose tasks go to a version, or to unversioned code, that is known to
-/// have no worker. No record has it: see [`crate::Filter::with_unserved`].
+/// Attribute with those values of [`WAITING_FOR`] for which the task's deployment version, or the unversioned queue, is
+/// known to have no worker. No record has it: see [`crate::Filter::with_unserved`].
 pub const NO_WORKER: &str = "BristleconeNoWorker";
 /// Attributes that Temporal does not have. The RPCs that list search attributes leave them out.
 const EXTENSIONS: [(&str, Kind); 4] = [

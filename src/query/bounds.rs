@@ -47,7 +47,7 @@ impl Bounds {
     pub fn of(condition: Option<&Condition>) -> Self {
         let times = |name| condition.map_or(ALL_TIMES, |condition| times_of(condition, name));
         let start = times("StartTime");
-        // A run closes after it has started.
+        // A run closes after it has started, so the earliest start time also bounds the close time.
         Self {
             statuses: statuses_of(condition),
             start,

@@ -1,4 +1,4 @@
-//! Prints a filter as text that [`Filter::from_text`] can parse.
+//! Prints a filter as text that [`Filter::from_text`] can parse. A filter is sent to other nodes in this form.
 
 use std::fmt::{Display, Formatter, Result, Write};
 

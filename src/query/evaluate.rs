@@ -1,4 +1,5 @@
-//! Evaluates conditions and sort keys against a visibility record.
+//! Evaluates conditions and sort keys against a *visibility record*, which is the row with a run's searchable fields.
+//! The methods of [`crate::Filter`] call it.
 
 use std::cmp::Ordering;
 
@@ -24,6 +25,7 @@ pub(super) fn matches(condition: &Condition, execution: &Visibility) -> bool {
 }
 
 /// Appends the execution's sort key to `key`. Comparing two keys as bytes gives the order that `order_by` describes.
+/// Each value is preceded by the byte 0. A missing value is the byte 1, so it sorts last in either direction.
 pub(super) fn sort_values(order_by: &[Sort], execution: &Visibility, key: &mut Vec<u8>) {
     for sort in order_by {
         let Some(value) = values(&sort.attribute.name, sort.attribute.kind, execution)
@@ -39,7 +41,7 @@ pub(super) fn sort_values(order_by: &[Sort], execution: &Visibility, key: &mut V
             Value::Time(nanos) if matches!(saturate(nanos), i64::MIN | i64::MAX) => Some(nanos),
             _ => None,
         };
-        // -0.0 equals 0.0, and must not sort before it.
+        // -0.0 equals 0.0, and must not sort before it, so replace it with 0.0.
         index_value(if value == Value::Double(0.0) {
             Value::Double(0.0)
         } else {
@@ -174,8 +176,8 @@ fn decoded_values(name: &str, kind: Kind, execution: &Visibility) -> Vec<Value> 
     }
 }
 
-/// Returns whether a value is from before its attribute was removed and added again as a `kind`. The index has it only
-/// under its own type, so it counts as not set.
+/// Returns whether a value was stored with another type than `kind`, before its attribute was removed and added again.
+/// The index has the value only under its old type, so it counts as not set.
 fn has_other_type(payload: &Payload, kind: Kind) -> bool {
     let indexed_as = |kind| if kind == Kind::KeywordList { Kind::Keyword } else { kind };
     declared_type(payload).is_some_and(|declared| indexed_as(declared) != indexed_as(kind))

@@ -1,4 +1,4 @@
-//! The lexer, which splits a query into tokens and records their positions.
+//! The lexer, which splits a query into tokens and records their positions. The parser in `syntax.rs` calls it.
 
 use super::FilterError;
 
@@ -198,7 +198,8 @@ impl Lexer<'_> {
                 (Some('#'), ..) | (Some('-'), Some('-'), _) | (Some('/'), Some('/'), _) => {
                     while self.next_if(|c| c != '\n').is_some() {}
                 }
-                // MySQL executes the content of `/*! */` comments, so skipping one would drop a condition.
+                // MySQL executes the content of `/*! */` comments, so skipping one would drop a condition. Reject it
+                // instead.
                 (Some('/'), Some('*'), Some('!')) => return Err(FilterError::NotSupported("'/*!' comment".into())),
                 (Some('/'), Some('*'), _) => self.skip_block_comment()?,
                 _ => return Ok(()),

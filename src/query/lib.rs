@@ -1,5 +1,9 @@
 //! The visibility query language of the list and count APIs: parsing, name resolution, planning and evaluation.
 //!
+//! A *filter* is a query whose names and types have been resolved. A *visibility record* is the row with a run's
+//! searchable fields. A *plan* is a set of index ranges that contains every match, and a *probe* is one lookup in an
+//! index.
+//!
 //! # Contract
 //! [`Filter::parse`] parses a user's query, [`Filter::plans`] proposes index scans for it, and [`Filter::matches`]
 //! evaluates it against one visibility record.
@@ -239,7 +243,8 @@ impl Filter {
             .is_none_or(|condition| condition.mentions_only(&COUNTED))
     }
 
-    /// Returns whether the filter counts all stuck workflows by reason, for which the keys of index rows suffice.
+    /// Returns whether the filter counts all stuck workflows by reason, which can be done from the keys of the index
+    /// alone.
     pub fn is_count_of_all_stuck(&self) -> bool {
         self.group_by == Some(GroupBy::Stuck)
             && self.condition == Some(resolve::without_divisions(Some(resolve::stuck())))

@@ -1,4 +1,7 @@
 //! Estimates the memory needed to parse, hold and execute a query.
+//!
+//! Callers charge these estimates to the node's memory budget. A *filter* is a parsed and resolved query, and a *plan*
+//! is a set of index lookups for it (`plan.rs`).
 
 use super::plan::WordLookups;
 use super::value::Value;
@@ -47,8 +50,8 @@ impl Filter {
                 Check::In(values) => (values.len(), values.iter().map(text_bytes).sum()),
                 _ => (1, test_bytes(name, check)),
             };
-            // Name and value are each held three times: in the plan and in both bounds of a key range.
-            // A root is looked up in two indexes.
+            // Name and value are each held three times: in the plan and in both bounds of a key range. A root workflow
+            // id or root run id is looked up in two indexes.
             let indexes = if matches!(name, "RootWorkflowId" | "RootRunId") {
                 2
             } else {

@@ -1,5 +1,8 @@
 //! The query planner, which finds index ranges that contain every match of a condition.
 //!
+//! [`crate::Filter::plans`] calls it, and the search chooses among the results. A *plan* is a list of index ranges, and
+//! a *probe* is one lookup in an index.
+//!
 //! # Contract
 //! | attribute | rows scanned |
 //! | --- | --- |
@@ -133,7 +136,8 @@ impl WordLookups {
         }
     }
 
-    /// Returns the maximum number of lookups for one word.
+    /// Returns the maximum number of lookups for one word. Each letter needs up to three, and the rest of the word
+    /// needs one.
     pub fn per_word(self) -> usize {
         3 * self.letters + 1
     }
@@ -227,6 +231,7 @@ impl Planner {
             plan.extend(
                 Access::ALL
                     .into_iter()
+                    // Every closed run has these attributes, so only the first range, of the open runs, is needed.
                     .take(if SET_AT_CLOSE.contains(&name) { 1 } else { 2 }),
             );
         }

@@ -1,5 +1,8 @@
 //! Resolves a parsed query into a filter: looks up attribute names, converts literals to values, and checks each
 //! operator against its attribute's type.
+//!
+//! [`crate::Filter::parse`] calls it. A *printed filter* is the text form in which a filter is sent to other nodes. A
+//! *namespace division* is the attribute that marks executions other than users' workflows, such as schedules.
 
 use std::cmp::Ordering;
 
@@ -161,7 +164,7 @@ fn order_by(query: &Query, names: &Names<'_>) -> Result<Vec<Sort>, FilterError> 
                 attribute.name
             )));
         }
-        // A second key on the same attribute cannot break a tie.
+        // A second key on the same attribute cannot break a tie, so drop it.
         if sorts.iter().any(|sort| sort.attribute == attribute) {
             continue;
         }
@@ -216,7 +219,8 @@ fn only_division(name: &str, condition: Option<Condition>) -> Condition {
     }
 }
 
-/// Rewrites a check of business ids as a check of the workflow ids under which entities of this kind are stored.
+/// Rewrites a check of the ids that users choose, such as activity ids, as a check of the workflow ids under which
+/// entities of this kind are stored.
 fn in_entity_id(kind: EntityKind, check: Check) -> Check {
     let to_workflow_id = |value: Value| match value {
         Value::Text(id) => Value::Text(kind.encode(&id)),

@@ -17,7 +17,7 @@ impl Filter {
                 let passing = unserved
                     .iter()
                     .filter(|(queue, _)| check.passes(&Value::Text(queue.clone())));
-                // A list cannot be empty, and no run has this value.
+                // An `IN` list cannot be empty, so add "none", which no run has.
                 let values = passing
                     .map(|(queue, version)| routed_value(queue, version))
                     .chain(["none".into()]);
@@ -30,12 +30,13 @@ impl Filter {
         })
     }
 
-    /// Drops from long `IN` lists the values that `run` does not have. The result decides the same for the run as long
-    /// as those attributes keep their values.
+    /// Drops from long `IN` lists the values that `run` does not have. The result matches the run exactly if this
+    /// filter does, as long as those attributes keep their values.
     pub fn shortened_for(&self, run: &Visibility) -> Self {
         self.replace_tests(&|attribute, check| match check {
             Check::In(listed) if listed.len() > SHORT_LIST_VALUES && attribute.name != WAITING_FOR => {
                 let own = evaluate::values(&attribute.name, attribute.kind, run).into_iter();
+                // Keep one listed value in any case, because a list cannot be empty.
                 let kept = own.filter(|value| check.passes(value)).chain(listed.first().cloned());
                 Some(Condition::Test(attribute.clone(), Check::any_of(kept.collect())))
             }
@@ -54,8 +55,9 @@ impl Filter {
     }
 }
 
-/// Returns the internal value of [`WAITING_FOR`] for those tasks of the value `queue` that go to `version`. It begins
-/// with the version's length, because both names may contain any character.
+/// Returns the *routed value*: the internal value of [`WAITING_FOR`] for the tasks of `queue` that go to the deployment
+/// `version`. `queue` is an ordinary value of that attribute, such as `Activity:QUEUE`. It begins with the version's
+/// length, because both names may contain any character.
 pub fn routed_value(queue: &str, version: &str) -> String {
     format!("{}:{version}{queue}", version.len())
 }

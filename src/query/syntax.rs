@@ -33,13 +33,14 @@ const QUERY: Limits = Limits {
     tokens: TOKENS_MAX,
     depth: 200,
 };
-/// Predicates have a lower limit because they are evaluated as written, without an index.
+/// The conditions of workflow rules and worker queries have a lower limit, because they are evaluated as written,
+/// without an index.
 const PREDICATE: Limits = Limits {
     bytes: 256 << 10,
     ..QUERY
 };
-/// Printed filters have higher limits, because printing adds a type to each name, parentheses around each AND and OR,
-/// and a NOT to each negative test.
+/// Printed filters, which are sent between nodes, have higher limits, because printing adds a type to each name,
+/// parentheses around each AND and OR, and a NOT to each negative test.
 const PRINTED: Limits = Limits {
     bytes: 4 * QUERY.bytes,
     tokens: 2 * QUERY.tokens,

@@ -93,7 +93,7 @@ impl TextQuery {
     /// Returns index lookups that together find every matching value. Each of the first `letters` letters of a token
     /// gets separate lookups for its spellings. A single range covers all spellings of the rest of the token.
     pub(super) fn probes(&self, letters: usize) -> Vec<IndexProbe> {
-        // A match contains every token of a term. The longest one is likely to be the rarest.
+        // A match contains every token of a term. So look up only the longest token, which is likely to be the rarest.
         let longest = self
             .terms
             .iter()

@@ -4,6 +4,9 @@
 //! [`Bug`] in its whole process. A unit test plants a [`UnitBug`] in one thread, with
 //! [`must_detect!`](crate::must_detect).
 //!
+//! Each variant describes the faulty behavior, not the correct one. `docs/reference/glossary.md` defines most of the
+//! terms. To find a bug's place in the code, search for `planted!` with its name.
+//!
 //! # Contract
 //! Only a build in which this crate has `debug_assertions` contains the faulty branches. No cargo feature turns that
 //! on, so a release cannot get them by being built together with the simulation. A bug is planted only by a function
@@ -12,8 +15,8 @@
 use std::cell::Cell;
 use std::sync::OnceLock;
 
-/// Whether this crate has debug assertions. The quick build turns them on for it, but not for the largest crates, which
-/// therefore use this constant for their own checks.
+/// Whether this crate has debug assertions. The quick build (the `dev` profile) turns them on for this crate, but not
+/// for the largest crates, which therefore use this constant for their own checks.
 pub const IS_TEST_BUILD: bool = cfg!(debug_assertions);
 
 /// Returns whether the named [`Bug`] or [`UnitBug`] is planted. In a release build this is the constant `false`.
@@ -202,7 +205,7 @@ bugs! {
     KeptLogIgnoresDisk,
     /// A leader purges the entries that are appended while it sends a snapshot.
     LogPurgedDuringSnapshot,
-    /// A leader that is to lose its replica hands over at once, even to a voter that will do the same.
+    /// A leader whose replica is being removed hands over immediately, even to a voter that will do the same.
     OutgoingLeadersAlternate,
     /// The parent of a split keeps the child's slots, so both write them.
     ParentKeepsSlots,
@@ -234,9 +237,9 @@ bugs! {
     PurgeAboveFlushed,
     /// A workflow task's started event is regenerated when the task completes.
     StartedRewritten,
-    /// A workflow task is delivered at once although its run has events that are not committed yet.
+    /// A workflow task is delivered immediately although its run has events that are not committed yet.
     SoftStartUnapplied,
-    /// A leader delivers workflow tasks at once, however long ago a quorum last confirmed it.
+    /// A leader delivers workflow tasks without a read barrier, however long ago a quorum last confirmed it.
     SoftStartWithoutLease,
     /// A history long poll gets a run's result before the batch that closes the run is committed.
     ResultBeforeCommit,

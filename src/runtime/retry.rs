@@ -5,8 +5,8 @@
 //!
 //! # Contract
 //! Pauses double up to a maximum. Jitter shortens each by up to a fifth, so that callers that have failed together do
-//! not retry together. It comes from the process's random numbers, which the simulation seeds. The limits apply between
-//! attempts, so each attempt needs a timeout of its own. The metric `internal_retries` counts the pauses.
+//! not retry together. The jitter comes from the process's random numbers, which the simulation seeds. The limits apply
+//! between attempts, so each attempt needs a timeout of its own. The metric `internal_retries` counts the pauses.
 
 use std::time::Duration;
 
@@ -102,7 +102,7 @@ impl Retries {
     /// Repeats `attempt` while it fails with an error that `is_retryable`.
     ///
     /// # Errors
-    /// The first other error, or the last error once a limit is reached.
+    /// Returns the first error that is not retryable, or the last error once a limit is reached.
     pub async fn run<T, E, F>(mut self, attempt: impl Fn() -> F, is_retryable: impl Fn(&E) -> bool) -> Result<T, E>
     where
         F: Future<Output = Result<T, E>>,

@@ -35,6 +35,7 @@ pub struct Tasks {
 
 #[derive(Debug)]
 struct Inner {
+    /// Whether blocking work runs on separate threads, as it does outside of simulations and tests.
     threads: bool,
     stopped: AtomicBool,
     running: Mutex<Running>,
@@ -42,7 +43,7 @@ struct Inner {
     paused: Mutex<Option<Vec<Waker>>>,
     /// The first failure of a supervised task.
     failure: watch::Sender<Option<String>>,
-    /// When the first task was spawned.
+    /// When the first task was spawned. The node's periodic tasks count their periods from this instant (`ticks.rs`).
     tick_origin: OnceLock<Instant>,
 }
 
@@ -229,7 +230,8 @@ impl Tasks {
             Ok(result) => *result.downcast().expect("the work returns an R"),
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
-                // Blocking work is cancelled only when the runtime shuts down.
+                // Blocking work is cancelled only when the runtime shuts down, which also drops this task. So wait for
+                // that.
                 Err(_) => std::future::pending().await,
             },
         }

@@ -28,7 +28,7 @@ pub fn interval(period: Duration) -> Interval {
 }
 
 /// Returns the next multiple of `period` on the node's shared schedule. It is at most one period away. In a task that
-/// was not spawned by [`crate::Tasks`], it is exactly that far.
+/// was not spawned by [`crate::Tasks`], it is exactly one period away.
 pub fn next_tick(period: Duration) -> Instant {
     first_tick_after(Instant::now(), period)
 }

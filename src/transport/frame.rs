@@ -1,5 +1,7 @@
 //! The wire format of frames between nodes, and an incremental decoder.
 //!
+//! `stream.rs` reads and writes the frames.
+//!
 //! # Contract
 //! A connection carries frames and nothing else, in both directions. All numbers are little-endian:
 //!
@@ -48,7 +50,7 @@ pub enum Kind {
     Response,
     /// `node.Notice`, from the dialler. It has no response.
     Notice,
-    /// A message of the Raft crate, from the dialler.
+    /// A message of the `raft` crate, from the dialler. It is opaque to this crate.
     RaftCall,
     /// The response to a `RaftCall`, to the dialler.
     RaftAnswer,

@@ -1,5 +1,9 @@
 //! The handshake, in which two nodes identify themselves and decide whether to talk.
 //!
+//! A *lane* is one of the separate connections that a node keeps to each peer, each for one class of traffic. A *probe*
+//! is a handshake that only asks whether the dialler would be accepted (`probe.rs`). A *relay* is a member that passes
+//! on a connection between two others (`relay.rs`).
+//!
 //! It runs on every new connection to the internal port. The *dialler* is the node that opened the connection, and the
 //! *acceptor* is the node that listens.
 //!
@@ -114,10 +118,10 @@ pub(super) struct Connection {
     pub(super) peer: PeerIdentity,
     pub(super) process: Process,
     pub(super) lane: Lane,
-    /// Whether the dialler asked for a specific node. A dialler keeps one such connection open per lane. Each of its
-    /// other connections carries a single call.
+    /// Whether the dialler asked for a specific node. A dialler keeps one connection of this kind open per lane. Each
+    /// of its other connections carries a single call.
     pub(super) is_persistent: bool,
-    /// The relay fields of the other side's Hello.
+    /// Whether the other side's Hello says that the connection is relayed, or asks for a relay.
     pub(super) path: Path,
     /// `None` on a restricted connection.
     pub(super) peer_state: Option<Arc<PeerState>>,
@@ -231,7 +235,7 @@ pub(super) async fn dial(
             },
             Err(error) => unreachable(address, error),
         };
-        // A rejection is more informative than another address that does not respond.
+        // Keep a rejection, because it is more informative than another address that does not respond.
         if !matches!(failure.error, PeerError::Refused(_)) {
             failure = error;
         }
@@ -273,6 +277,7 @@ pub(super) async fn initiate(
 
     let (mut reader, mut writer) = split_stream(stream);
     let me = context.policy.identity();
+    // In a Hello, the node id 0 stands for any node, or for a node that has not joined.
     let expected_node_id = match wanted {
         Expected::Node(peer_state) => peer_state.node_id,
         Expected::AnyNode => 0,
@@ -305,7 +310,8 @@ pub(super) async fn initiate(
         return Err(Refused::new(Refusal::TlsRequired, hello.refused).into());
     }
     if !hello.refused.is_empty() {
-        // A node has no id until it has read its data directory or finished joining.
+        // A node has no id until it has read its data directory or finished joining, so its rejection only means that
+        // it is not ready yet.
         let code = if hello.node_id == 0 {
             Refusal::NotYet
         } else {
@@ -433,7 +439,7 @@ pub(super) async fn accept(
     // A dialler that expected another node is not logged here, because addresses are often stale while nodes join or
     // move. The dialler itself logs a warning if the problem persists.
     let is_misaddressed = refused.code == Refusal::Unspecified && ![0, me.node_id].contains(&hello.expected_node_id);
-    // A node also dials itself, because it may be among its own seeds.
+    // A node also dials itself, because it may be among its own seeds. That is not logged either.
     let is_itself = is_same_node && me.node_id != 0 && !is_own_copy;
     if !is_copy && (hello.probe || is_misaddressed || is_itself || refused.code == Refusal::NotYet) {
         return Err(NotServed::Ignored);
@@ -484,7 +490,7 @@ struct AcceptedDialler {
     lane: Lane,
     /// `None` on a restricted connection, and for a probe.
     attachment: Option<Attachment>,
-    /// See `Hello::saw_exit`.
+    /// Whether this node saw the dialler's previous process close its connections. Set only for a probe.
     saw_exit: bool,
 }
 
@@ -644,7 +650,7 @@ pub(super) async fn receive(reader: &mut FrameReader) -> Result<Hello, Connectio
     let frame = reader.next().await?;
     let hello = Hello::decode(frame.payload).map_err(|error| ConnectionError::InvalidHello(error.to_string()))?;
 
-    // These strings end up in logs and rejection messages.
+    // These strings end up in logs and rejection messages, so limit their length and forbid control characters.
     let is_valid = |text: &str| text.len() <= STRING_BYTES_MAX && !text.contains(char::is_control);
     if !is_valid(&hello.cluster_id)
         || !is_valid(&hello.version)
@@ -661,7 +667,9 @@ pub(super) async fn receive(reader: &mut FrameReader) -> Result<Hello, Connectio
         .last()
         .is_none_or(|run| (run.incarnation, run.boot) == (hello.incarnation, hello.boot));
     if !is_current || hello.runs.len() > OWN_RUNS_MAX || !are_bounded(&hello.peers) {
-        return Err(ConnectionError::InvalidHello("invalid list of runs".into()));
+        return Err(ConnectionError::InvalidHello(
+            "the node's run history is invalid".into(),
+        ));
     }
     Ok(hello)
 }

@@ -12,9 +12,10 @@
 //!   first vote or entry from that peer becomes durable.
 //! - A rejected handshake changes no state.
 //!
-//! The history is stored in the Raft log, so it cannot be rolled back independently of the log. It uses pseudo-groups:
-//! group ids that no real group has. A pseudo-group has no entries, and keeps its data in the two values that the log
-//! stores for each group, the vote and the commit position:
+//! A node's address is *settled* once the cluster has accepted it. A *probe* is a handshake that only asks whether the
+//! sender would be accepted. The history is stored in the Raft log, so it cannot be rolled back independently of the
+//! log. It uses pseudo-groups: group ids that no real group has. A pseudo-group has no entries, and keeps its data in
+//! the two values that the log stores for each group, the vote and the commit position:
 //! ```text
 //! group             vote                          commit position
 //! ADDRESSES         this node's settled address   its previous address
@@ -49,8 +50,8 @@ pub(super) const PEER_RUNS_MAX: usize = 4;
 /// How many peers one message reports on. The report must fit in a Hello.
 pub(super) const PEERS_REPORTED_MAX: usize = 100;
 
-/// The first pseudo-group id. Real group ids count up from 1, and the ids that hold the tombstones of removed replicas
-/// start at `1 << 63`.
+/// The first pseudo-group id. Real group ids count up from 1, and the ids that `raft` uses for the tombstones of
+/// removed replicas start at `1 << 63`.
 const ADDRESSES: u64 = 1 << 61;
 const OWN_RUNS: u64 = ADDRESSES + 1;
 const PEERS: u64 = 1 << 62;
@@ -162,7 +163,8 @@ impl History {
         for group in (OWN_RUNS..).take(OWN_RUNS_MAX) {
             slots.push((log.state(group).vote.map(NodeRun::decode).transpose()?, group));
         }
-        // The current run takes an empty slot, or else replaces the oldest run.
+        // A slot here is one of the pseudo-groups for this node's own runs. The current run takes an empty slot, or
+        // else replaces the oldest run.
         slots.sort_by_key(|(run, _)| run.map(|run| run.incarnation));
         let slot = slots.first().map_or(OWN_RUNS, |(_, group)| *group);
 
@@ -379,7 +381,8 @@ impl History {
 
 impl State {
     fn validate(&self, me: &Identity, hello: &Hello, peer_state: &PeerState, uptime: Duration) -> Result<(), Refused> {
-        // `me` may have been read before the incarnation was assigned, even if the phase has advanced since.
+        // Check the incarnation as well as the phase. `me` may have been read while the incarnation was still 0, even
+        // if the phase has advanced since.
         if me.incarnation == 0 || self.phase == Phase::Loading || (self.phase == Phase::Checking && !hello.probe) {
             return Err(Refused::new(
                 Refusal::NotYet,
@@ -397,6 +400,7 @@ impl State {
         }
 
         let known_here = hello.peers.iter().find(|peer| peer.node_id == here);
+        // The peer knows runs of this node that this process does not continue, so one of the two is a copy.
         let knows_other_me = known_here.is_some_and(|known| runs::continues(&known.runs, &self.own_runs(me)).is_err());
         match (self.validate_sender(hello, peer_state, uptime), knows_other_me) {
             (Ok(()), false) => {}
@@ -442,6 +446,7 @@ impl State {
         } else {
             Some(known.address.as_str().into())
         };
+        // The peer has a new address, and this node does not.
         let only_it_moved = !self.addresses.is_moving
             && !hello.address.is_empty()
             && was_at.as_deref().is_some_and(|was_at| was_at != hello.address);

@@ -1,7 +1,8 @@
 //! The peer protocol: requests, notices and Raft messages between nodes, on the internal port.
 //!
-//! [`Peers`] is the entry point for sending, and [`Handler`] receives. Below them, [`Network`] provides byte streams,
-//! from TCP or from a simulated network.
+//! A *request* gets a response, and a *notice* does not. A *lane* carries one class of traffic. [`Peers`] is the entry
+//! point for sending, and [`Handler`] receives. Below them, [`Network`] provides byte streams, from TCP or from a
+//! simulated network.
 //!
 //! # Contract
 //! - Every message is sent at most once. [`PeerError::outcome_unknown`] says whether a failed call may have executed.

@@ -1,5 +1,8 @@
 //! The outbound side of one lane to one peer: its queue, its calls in flight, and its connection.
 //!
+//! A *lane* is a separate connection for one class of traffic. `peers.rs` creates a link for each lane of each peer. A
+//! *relay* is a member that passes on the connection if the peer cannot be dialled directly (`relay.rs`).
+//!
 //! # Contract
 //! ```text
 //! state        behaviour                                     transition
@@ -112,7 +115,7 @@ impl Link {
         let coalescing = match lane {
             Lane::Control => Coalescing::Window,
             Lane::Calls => Coalescing::Yield,
-            // Raft has batched these already, and a commit waits for them.
+            // Do not delay these messages: Raft has batched them already, and a commit waits for them.
             Lane::AppendEven | Lane::AppendOdd | Lane::Snapshot => Coalescing::None,
         };
         let send_queue = SendQueue::new(lane.limits(), coalescing);
@@ -139,7 +142,8 @@ impl Link {
         deadline: Instant,
     ) -> impl Future<Output = Result<Bytes, PeerError>> + Send + use<> {
         let queued = self.queue_call(item);
-        // Calls on the other lanes wait for a disk or a workflow, so they say little about the network.
+        // Measure the round trip only on the control lane. Calls on the other lanes wait for a disk or a workflow, so
+        // they say little about the network.
         let queued_at = (self.lane == Lane::Control).then(Instant::now);
         async move {
             let (mut call, answer) = queued?;
@@ -270,7 +274,9 @@ impl Link {
                 Err(DialError { cause, error }) => {
                     if let PeerError::Unreachable(_) = &error {
                         self.peer_state.record_dial_failure();
-                        // A leader's heartbeats would keep its followers from electing one that can replicate.
+                        // If an append lane repeatedly cannot connect, close the older connections to the peer too.
+                        // Otherwise this node's heartbeats would keep the peer from electing a leader that can
+                        // replicate.
                         let replicates = matches!(self.lane, Lane::AppendEven | Lane::AppendOdd);
                         if replicates && failures > 0 {
                             self.peer_state.record_path_failure(start);
@@ -299,7 +305,8 @@ impl Link {
         }
     }
 
-    /// Connects directly, or else through a relay. `prefers_relay` saves the wait for a link that is known to be down.
+    /// Connects directly, or else through a relay. With `prefers_relay`, a relay is tried first, which saves the wait
+    /// for a direct link that is known to be down.
     async fn dial(&self, address: Option<&Arc<str>>, prefers_relay: bool) -> Result<(Connection, Route), DialError> {
         let unknown = || DialError::unreachable(format!("the address of node {} is unknown", self.peer_state.node_id));
         let address = address.ok_or_else(unknown)?;
@@ -332,7 +339,8 @@ impl Link {
         self.peer_state.set_route(self.lane, route);
     }
 
-    /// Writes and reads until the connection breaks. A relayed one has a `probation`, with which it ends.
+    /// Writes and reads until the connection breaks. A relayed connection has a `probation`, which tests the direct
+    /// link and ends the connection once that link works again.
     async fn exchange(&self, connection: Connection, probation: Option<&mut Probation>) -> ConnectionError {
         let Connection {
             mut reader,
@@ -353,6 +361,7 @@ impl Link {
             Some(()) = OptionFuture::from(rerouted) => ConnectionError::Rerouted,
             () = self.peer_state.path_fails_after(Instant::now()) => ConnectionError::PathFailed,
         };
+        // The connection still works, so finish the current write and briefly read the remaining responses.
         if matches!(error, ConnectionError::Revoked | ConnectionError::Rerouted) && self.lane == Lane::Calls {
             let finish = async {
                 writer.flush().await?;

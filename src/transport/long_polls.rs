@@ -1,5 +1,8 @@
 //! Admission control for forwarded calls that can block for a long time: updates, queries and history long polls.
 //!
+//! This module calls all of them *long polls*. `link.rs` applies the limits to the *lane*, or connection, that carries
+//! this node's requests to one peer.
+//!
 //! # Contract
 //! These calls may use at most three quarters of a lane's call and byte limits, so that short calls are not starved.
 //! Each namespace has a small reserve. Once a namespace has used up its reserve, its calls are admitted only while all

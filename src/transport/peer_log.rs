@@ -1,5 +1,7 @@
 //! Logs connection problems. Planned restarts cause no warnings, and the volume is bounded however often peers retry.
 //!
+//! To *dial* is to open a connection. A node has several connections to each peer, called *lanes*.
+//!
 //! # Contract
 //! - An outage of a peer is logged when it starts and when it ends, at info level, once for all lanes.
 //! - It becomes a warning after a grace period, which is short if the peer vanished without announcing a shutdown.

@@ -1,5 +1,9 @@
 //! The state of one peer, shared by all connections with it: its address, its current process, and its liveness.
 //!
+//! `peers.rs` keeps one for each peer. A *lane* is a separate connection for one class of traffic. A *relay* is a
+//! member that passes on a connection if the direct link is broken. A *heartbeat* here is the status message that each
+//! node sends periodically, and not Raft's.
+//!
 //! # Contract
 //! Each connection watches this state and closes itself when:
 //! - the peer was removed, or restarted as a new process;
@@ -23,7 +27,7 @@ use super::lane::{Lane, PerLane};
 use super::peer_log::OutageLog;
 use super::stream::SILENCE_MAX;
 
-/// How long the connections that a peer has announced count.
+/// How long the content of a peer's heartbeat is believed.
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(4);
 
 /// This node's view of one peer.
@@ -61,7 +65,7 @@ pub(super) enum Route {
     #[default]
     Closed,
     Direct,
-    /// It passes through this node.
+    /// The connection passes through the relay with this node id.
     Relay(u64),
 }
 
@@ -69,6 +73,7 @@ pub(super) enum Route {
 #[derive(Debug)]
 struct Announcement {
     at: Instant,
+    /// The members to which the peer has no direct connection.
     unconnected: Vec<u64>,
     declines_queues: bool,
     is_disk_hung: bool,
@@ -112,7 +117,7 @@ struct Registration {
     removed: bool,
 }
 
-/// One run of a node.
+/// Identifies one process of a node. The incarnation counts the starts from the node's data directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Process {
     pub(super) incarnation: u64,
@@ -289,15 +294,15 @@ impl PeerState {
         *self.routes.get(lane).lock() = route;
     }
 
-    /// Ends the outbound connections that were opened before a failed dial began. They may still carry small messages,
-    /// which would hide that the link is broken.
+    /// Ends the outbound connections that were opened before a failed dial began. Those connections may still carry
+    /// small messages, which would hide that the link is broken.
     pub(super) fn record_path_failure(&self, dialled_at: Instant) {
         if !planted!(HeartbeatsOutliveReplication) {
             self.path_failed.send_replace(Some(dialled_at));
         }
     }
 
-    /// Waits for such a failure after `time`.
+    /// Waits until [`PeerState::record_path_failure`] reports a dial that began after `time`.
     pub(super) async fn path_fails_after(&self, time: Instant) {
         // Cannot fail: the sender lives in `self`.
         drop(
@@ -337,7 +342,7 @@ impl PeerState {
         });
     }
 
-    /// Returns whether the peer has lately announced a direct connection to `node`.
+    /// Returns whether the peer has recently announced a direct connection to `node`.
     pub(super) fn is_connected_to(&self, node: u64) -> bool {
         let announcement = self.announcement.lock();
         announcement.as_ref().is_some_and(|announced| {
@@ -395,6 +400,7 @@ impl PeerState {
                 if registration.removed {
                     return "the peer was removed";
                 }
+                // Only `disconnect` resets the process, after the peer has reported a different copy of a third node.
                 if registration.process == Process::default() {
                     return "the peer is connected to a copy of another node";
                 }

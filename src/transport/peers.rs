@@ -1,7 +1,6 @@
 //! Sends requests, notices and Raft messages to peers by node id, and tracks their liveness.
 //!
-//! A *request* gets a response, and a *notice* does not. Each message travels on a [`Lane`], which is a separate
-//! connection for one class of traffic.
+//! Each message travels on a [`Lane`], which is a separate connection for one class of traffic.
 //!
 //! # Contract
 //! A message is queued when the function is called, not when its future is first polled, and messages on one lane to
@@ -44,7 +43,7 @@ use super::tls::PeerTls;
 const PEERS_MAX: usize = 256;
 /// Upper bound on the timeout of any call.
 const CALL_TIME_MAX: Duration = Duration::from_secs(3_600);
-/// Nodes broadcast their clock twice a second, so a peer heard from within this time is very likely alive.
+/// Nodes send each other a heartbeat twice a second, so a peer heard from within this time is very likely alive.
 const RECENT_WINDOW: Duration = Duration::from_secs(1);
 /// A peer that has been silent for this long is presumed down, on a LAN.
 pub const DOWN_AFTER: Duration = Duration::from_secs(2);
@@ -107,7 +106,8 @@ impl Peers {
         }
     }
 
-    /// Charges calls and tasks to this budget from now on. Only the first call has an effect.
+    /// Charges inbound calls, and the workflow and activity tasks that are queued for sending, to this memory budget
+    /// from now on. Only the first call has an effect.
     pub fn set_memory(&self, memory: Arc<Budget>) {
         drop(self.context.memory.set(memory));
     }
@@ -237,7 +237,7 @@ impl Peers {
         self.peers.read().get(&node_id)?.peer_state.outage.latest_failure()
     }
 
-    /// Returns whether attempts to connect to a node are failing. That node may still be able to connect to this one.
+    /// Returns whether attempts to connect to a node are failing. That node may still be able to connect to this node.
     pub fn cannot_dial(&self, node_id: u64) -> bool {
         self.last_dial_failure(node_id)
             .is_some_and(|at| at.elapsed() < REDIAL_WINDOW)
@@ -353,6 +353,7 @@ impl Peers {
         deadline: Instant,
     ) -> impl Future<Output = Result<Option<response::Kind>, PeerError>> + Send + use<> {
         let request = Request {
+            // `call` fills in the timeout.
             timeout_ms: 0,
             trace: None,
             kind: Some(kind),

@@ -1,5 +1,7 @@
 //! The messages that detect copies of a data directory (see `history.rs`).
 //!
+//! The node's startup code calls the methods here.
+//!
 //! A starting process sends *probes* to ask its peers whether it is running on a copy. A running process reports its
 //! *ticks*, a count of the seconds that it has run, so that its peers can later recognize an older copy of its
 //! directory.
@@ -38,7 +40,7 @@ pub enum ProbeResult {
     Hung,
     /// Another process with this node's id.
     Duplicate {
-        /// Whether it was started before this one.
+        /// Whether the other process was started before this process.
         is_older: bool,
         /// Whether it is connected to peers.
         is_connected: bool,
@@ -62,7 +64,8 @@ pub enum ProbeResult {
 }
 
 impl Peers {
-    /// Rejects all members until [`Peers::open`] is called. Call this before [`Peers::serve`].
+    /// Rejects all members until [`Peers::open`] is called. This is unrelated to a cluster's hold. Call this before
+    /// [`Peers::serve`].
     pub fn hold(&self) {
         self.context.history.set_phase(Phase::Loading);
     }
@@ -146,7 +149,8 @@ impl Peers {
         let answer = match tokio::time::timeout(time, handshake::receive(&mut reader)).await {
             Ok(answer) => answer,
             Err(_) => {
-                // A server of another protocol may be waiting for more bytes, but it reacts to the end of the stream.
+                // A server of another protocol may be waiting for more bytes. It reacts to the end of the stream, and a
+                // hung process does not, so close the stream to tell them apart.
                 writer.close().await;
                 handshake::receive(&mut reader).await
             }
@@ -163,6 +167,7 @@ impl Peers {
         }
         let node_id = answer.node_id;
         let is_same_node = node_id == me.node_id && answer.cluster_id == me.cluster_id;
+        // The listener has not joined a cluster, or is this very process.
         if node_id == 0 || (is_same_node && answer.boot == me.boot) {
             return ProbeResult::Nothing;
         }

@@ -1,8 +1,8 @@
 //! Implements the Raft crate's `Transport` on [`Peers`].
 //!
 //! # Contract
-//! A message is queued as soon as `call` is called. Heartbeats and votes share one lane, snapshots have another, and
-//! all appends of a group use the same lane.
+//! A message is queued as soon as `call` is called. A *lane* is a separate connection for one class of traffic.
+//! Heartbeats and votes share one lane, snapshots have another, and all appends of a group use the same lane.
 
 use std::time::Duration;
 

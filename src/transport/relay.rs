@@ -1,7 +1,10 @@
 //! Relays: a node that cannot connect to a peer reaches it through a member that can.
 //!
-//! One broken link would otherwise make the nodes disagree on who is alive, and so on brokers and leaders. With
-//! relays, any two nodes that have a neighbor in common work together as if nothing had happened.
+//! The *target* is the peer that the dialler wants to reach. `link.rs` dials through a relay, and `serve.rs` provides
+//! one.
+//!
+//! One broken link would otherwise make the nodes disagree on who is alive, and therefore on where brokers and leaders
+//! should run. With relays, any two nodes that have a neighbor in common work together as if nothing had happened.
 //!
 //! # Contract
 //! - The dialler shakes hands with the relay, and names the target. The relay connects to the target's address, and
@@ -40,8 +43,8 @@ const RELAYED_MAX: usize = 512;
 /// How many relays one dial tries.
 const ATTEMPTS_MAX: usize = 2;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// How many consecutive probes must succeed before a direct link is used again. The number doubles whenever the link
-/// fails again within [`RELAPSE_TIME`], so that a flapping link does not keep interrupting calls.
+/// How many consecutive probes (test connections) must succeed before a direct link is used again. The number doubles
+/// whenever the link fails again within [`RELAPSE_TIME`], so that a flapping link does not keep interrupting calls.
 const PROBES_MIN: u32 = 3;
 const PROBES_MAX: u32 = 24;
 const RELAPSE_TIME: Duration = Duration::from_secs(60);
@@ -92,7 +95,7 @@ impl Relays {
 
         candidates.sort_by_cached_key(|relay| {
             let is_last_resort = relay.declines_queues() || relay.stop_phase() != StopPhase::Running;
-            // Different pairs of nodes prefer different relays.
+            // Break ties with a hash, so that different pairs of nodes prefer different relays.
             let spread = crc32c::crc32c(&[me, target, relay.node_id].map(u64::to_le_bytes).concat());
             (is_last_resort, !relay.round_trip().is_lan(), spread)
         });
@@ -136,7 +139,7 @@ pub(super) async fn dial(
             let path = Path::RelayTo(target.node_id);
             let began = Instant::now();
             let outer = handshake::dial(context, &relay_address, Expected::Node(relay), lane, path).await;
-            // The link to the relay is broken too. Record that, so that this node does not count the relay when it
+            // If the link to the relay is broken too, record that, so that this node does not count the relay when it
             // checks whether it is connected to a majority.
             if matches!(
                 outer,

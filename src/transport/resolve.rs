@@ -1,10 +1,11 @@
-//! Cached name lookups that do not block the runtime and that outlive a single connection attempt.
+//! Cached name lookups that do not block the runtime and that outlive a single connection attempt. The TCP network
+//! (`network.rs`) uses them for the addresses of peers.
 //!
 //! # Contract
 //! The system resolver blocks and cannot be cancelled, so each lookup runs on a detached thread, where it neither
 //! occupies the runtime's blocking pool nor delays the exit. Concurrent callers share one lookup per name, and its
-//! result is cached even if they have all timed out. Every use of a name triggers a refresh. While a refresh is slow or
-//! failing, the last good result is used.
+//! result is cached even if they have all timed out. Every use of a name triggers a refresh, unless a lookup is running
+//! or has just finished. While a refresh is slow or failing, the last good result is used.
 
 use std::collections::HashMap;
 use std::io;

@@ -1,10 +1,11 @@
-//! Compares lists of runs, to distinguish a restart of a node from a copy of its data directory.
+//! Compares lists of runs, to distinguish a restart of a node from a copy of its data directory. `history.rs` calls it
+//! during the handshake.
 //!
 //! # Contract
-//! A *run* is one process of a node. It has an incarnation, a random boot id, and *ticks*: a persisted counter of the
-//! seconds that it has been running. A list holds a node's latest runs, oldest first, with no gaps. The tick count of
-//! the last run is a lower bound, because that run may have continued. The counts of earlier runs are final, because
-//! the next start read them from disk.
+//! A *run* is one process of a node. It is not a workflow run. It has an incarnation, which counts the starts from the
+//! data directory, a random boot id, and *ticks*: a persisted counter of the seconds that it has been running. A list
+//! holds a node's latest runs, oldest first, with no gaps. The tick count of the last run is a lower bound, because
+//! that run may have continued. The counts of earlier runs are final, because the next start read them from disk.
 //!
 //! All lists that come from one data directory agree. Lists from two copies disagree once both copies have run.
 
@@ -16,8 +17,8 @@ pub(super) enum Conflict {
     /// One of the process's runs has fewer ticks on its disk than the run is known to have reached. This proves that
     /// the disk is a copy.
     OlderCopy,
-    /// The node has had a run that is missing from this process's list. The original data directory may be this
-    /// process's, or the one that had that run.
+    /// The node has had a run that is missing from this process's list. This does not prove that this process is the
+    /// copy: either data directory may be the original.
     Superseded,
 }
 

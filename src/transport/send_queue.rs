@@ -1,4 +1,5 @@
-//! The bounded send queue of one connection.
+//! The bounded send queue of one connection between nodes. Callers add *frames*, which are the messages on the wire,
+//! and the connection's writer (`stream.rs`) takes them in batches.
 //!
 //! # Contract
 //! Frames are sent in FIFO order, and each gets a sequence number that is never reused. A frame is encoded only when it
@@ -25,7 +26,8 @@ use super::lane::LaneLimits;
 
 /// Payload bytes after which a batch is full.
 const BATCH_BYTES: usize = 1 << 20;
-/// Frames stop lingering once they have this many payload bytes, beside which the cost of a write hardly matters.
+/// Frames stop lingering once the queue has this many payload bytes. At this size, the fixed cost of a write hardly
+/// matters.
 const LINGERING_BYTES_MAX: usize = 32 << 10;
 /// The window in which a coalescing send queue collects frames into one write.
 pub(super) const COALESCE_WINDOW: Duration = Duration::from_millis(5);
@@ -95,7 +97,8 @@ impl Item {
         }
     }
 
-    /// Charges the item to the memory budget if it delivers a task. Other notices are small.
+    /// Charges the item to the memory budget if it is a notice that delivers a workflow or activity task. Other notices
+    /// are small.
     ///
     /// # Errors
     /// `Busy` if the task's namespace has exhausted its share.
@@ -264,7 +267,7 @@ impl SendQueue {
             self.filled().await;
             let lingers_until = self.queue.lock().lingers_until;
             if let Some(until) = lingers_until.filter(|until| *until > Instant::now()) {
-                // Either way, the queue is checked again.
+                // The queue is checked again, whether the time has passed or another frame has arrived.
                 let _ = timeout_at(until, self.filled.notified()).await;
                 continue;
             }
@@ -272,7 +275,8 @@ impl SendQueue {
                 Coalescing::None => return,
                 Coalescing::Yield => {
                     tokio::task::yield_now().await;
-                    // The frames may have been canceled meanwhile. An empty write would postpone the next ping.
+                    // The frames may have been canceled meanwhile. Keep waiting then, because an empty write would
+                    // postpone the next keepalive.
                     if self.queue.lock().frames > 0 {
                         return;
                     }

@@ -1,5 +1,8 @@
 //! The inbound side: accepts connections and dispatches their messages to the node's [`Handler`].
 //!
+//! A *lane* is a peer's connection for one class of traffic. A connection is *restricted* to a few requests, such as
+//! joining, unless both sides are authenticated members.
+//!
 //! # Contract
 //! - Notices and Raft messages of one connection are dispatched in order of arrival, and the futures of Raft messages
 //!   are first polled in that order. Requests run concurrently, each in a separate task.
@@ -125,6 +128,7 @@ async fn serve_connection(
         peer_state,
         proof,
     } = connection;
+    // The pool evicts only idle connections, so a member's lane always counts as busy.
     usage.set(if peer_state.is_some() && is_persistent {
         State::Busy
     } else {
@@ -175,7 +179,8 @@ async fn serve_connection(
             () = replaced(peer_state, &lane_guard) => ConnectionError::Superseded("the peer reconnected"),
         }
     };
-    // Long polls wait on this lane. A Ping at every tick lets them outlast a pause of this process of 1.5 s.
+    // Long polls wait on the lane for calls, and fail if the peer hears nothing for 2 s. So send a Ping every 500 ms
+    // there, which lets them outlast a pause of this process of 1.5 s.
     let ping_after = if lane == Lane::Calls {
         Duration::ZERO
     } else {
@@ -258,7 +263,8 @@ impl Session<'_> {
         }
     }
 
-    /// Dispatches notices until the peer closes the connection. It may no longer be a member, so it gets nothing else.
+    /// Dispatches notices until the peer closes the connection. The peer may no longer be a member, so its other frames
+    /// are ignored.
     async fn read_last_notices(&self, reader: &mut FrameReader) -> Result<(), ConnectionError> {
         loop {
             let frame = reader.next().await?;

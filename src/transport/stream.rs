@@ -1,4 +1,5 @@
-//! Reads and writes frames on the two halves of a byte stream.
+//! Reads and writes frames on the two halves of a connection between nodes. A *frame* is one message on the wire, and a
+//! *Ping* is an empty frame that serves as a keepalive (`frame.rs`).
 //!
 //! # Contract
 //! Queued frames are batched into one write. An idle writer sends a Ping at least once a second, and the reader closes
@@ -57,7 +58,7 @@ pub(super) enum ConnectionError {
     UnexpectedFrame(Kind),
     #[error("{0}")]
     Superseded(&'static str),
-    /// This node's credentials have changed.
+    /// This node's credentials have changed, and no longer accept the peer.
     #[error("the peer's CA, key or join token is no longer accepted")]
     Revoked,
     #[error("the direct link works again, so the relay is no longer needed")]
@@ -158,7 +159,8 @@ impl FrameReader {
                         peer.peer_state.record_closed();
                     }
                     let read = match read {
-                        // TLS reports a peer that exited as an error. A truncated frame is detected without that.
+                        // TLS reports a peer that exited as an error. Treat that as the end of the stream: a truncated
+                        // frame is still detected below.
                         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => 0,
                         read => read?,
                     };
@@ -170,6 +172,7 @@ impl FrameReader {
                     }
                     self.last_read = Instant::now();
                     // Resetting the timer on every read would be expensive, and so would letting it fire between Pings.
+                    // So reset it only if it could fire before the next Ping, which may take two intervals.
                     if self.silence.deadline() < self.last_read + PING_AFTER * 5 / 2 {
                         self.silence.as_mut().reset(self.last_read + SILENCE_MAX);
                     }
@@ -182,7 +185,8 @@ impl FrameReader {
                 () = &mut self.silence => {
                     let now = Instant::now();
                     let until = match now - self.silence.deadline() {
-                        // This process was stalled, so the peer's bytes may have arrived without being read yet.
+                        // This process was stalled, so the peer's bytes may have arrived without being read yet. Wait a
+                        // little longer.
                         late if late > PING_AFTER => now + PING_AFTER,
                         _ => self.last_read + SILENCE_MAX,
                     };
@@ -214,7 +218,7 @@ impl FrameWriter {
         let mut batch = Vec::new();
         let mut ping = pin!(sleep(Duration::ZERO));
         loop {
-            // A new timer for each write would lock the runtime's timers twice.
+            // Reuse one timer, because a new one for each write would lock the runtime's timers twice.
             let ping_at = first_tick_after(self.written + ping_after, PING_AFTER);
             if ping.deadline() != ping_at {
                 ping.as_mut().reset(ping_at);
@@ -249,7 +253,7 @@ impl FrameWriter {
             Payload::Raw(payload) => frame::append(&mut self.buffer, kind, call, |buffer| buffer.put_slice(&payload)),
             Payload::Request(mut request, deadline) => {
                 let left = deadline.saturating_duration_since(Instant::now()).as_millis();
-                // 0 would mean that the request has no timeout.
+                // Send at least 1, because 0 would mean that the request has no timeout.
                 request.timeout_ms = u64::try_from(left).unwrap_or(u64::MAX).max(1);
                 self.encode(kind, call, &*request, bytes);
             }

@@ -1,4 +1,4 @@
-//! Restores closed runs from an archive.
+//! Restores closed runs from an archive into a running cluster, for `bristlecone workflow restore`.
 
 use std::cmp::Reverse;
 
@@ -8,14 +8,16 @@ use bristlecone_proto::entity::RunState;
 use super::{NotRestored, Restorer, Upload};
 
 impl Restorer<'_> {
-    /// Restores archived runs. The one that closed last becomes the current run of a workflow id that has none.
+    /// Restores archived runs. If a workflow id has no current run in the cluster, its run that closed last becomes the
+    /// current run.
     ///
     /// # Errors
     /// The object store or the cluster failed.
     pub async fn restore_archived(&self, archive: &Archive, mut runs: Vec<Run>) -> anyhow::Result<()> {
         runs.sort_by_key(|run| Reverse(run.close_time));
         let read = async |upload: &mut Upload<'_>, run: Run| -> Result<RunState, NotRestored> {
-            // A run that closed again after a restore of its cluster has two histories.
+            // A run that closed again after a restore of its cluster has two archived histories, so look up the later
+            // one.
             let latest = archive.find_run(&run.workflow_id, &run.run_id).await?.unwrap_or(run);
             let missing = || NotRestored::Failed("its history is not in the archive".into());
             let history = archive.open_history(&latest).await?.ok_or_else(missing)?;

@@ -1,5 +1,6 @@
-//! Restores runs and schedules from the rows of a backup. Unlike the other sources, a backup also has the state that is
-//! not in a run's history, such as activity attempts and buffered events.
+//! Restores runs and schedules from the rows of a backup into a running cluster, for `bristlecone workflow restore`.
+//! Unlike an archive or a history file, a backup also has the state that is not in a run's history, such as activity
+//! attempts and buffered events.
 
 use std::cmp::Reverse;
 use std::ops::ControlFlow;
@@ -36,7 +37,7 @@ pub enum Selection {
     All,
     /// The entities with these encoded ids: all of their runs, or only the one with `run_id`.
     Entities {
-        /// See [`EntityKind`].
+        /// Workflow or schedule ids, as [`EntityKind::encode`] encodes them.
         encoded_ids: Vec<String>,
         /// `None` for all runs.
         run_id: Option<String>,
@@ -52,7 +53,7 @@ struct Entry {
 /// Collects what must wait until the closed runs have been restored.
 #[derive(Default)]
 struct Open {
-    /// With the time of their first events.
+    /// The open runs, each with the time of its first event.
     runs: Vec<(UnixNanos, Entry)>,
     schedules: Vec<Entry>,
 }
@@ -90,7 +91,7 @@ impl Selection {
 
 impl Restorer<'_> {
     /// Restores a selection from `rows`, which must have all that it [needs](Selection::needs). Schedules continue at
-    /// the time `now`, because their earlier times may have been taken after the backup.
+    /// the time `now`, because they may already have run their earlier times after the backup was taken.
     ///
     /// # Errors
     /// The rows cannot be read, or the cluster failed.
@@ -126,6 +127,7 @@ impl Restorer<'_> {
                 let Some((last, _)) = page.rows.last() else {
                     break;
                 };
+                // Appending a zero byte gives the smallest key after `last`.
                 range.start = [last.as_ref(), &[0]].concat().into();
             }
             if is_empty
@@ -139,7 +141,8 @@ impl Restorer<'_> {
         self.restore_entries(rows, closed).await?;
         open.runs.sort_by_key(|(time, _)| Reverse(*time));
         let mut runs = open.runs.into_iter().map(|(_, entry)| entry).peekable();
-        // Nothing runs in a held namespace, so the order does not matter there.
+        // Restore open runs one at a time, youngest first, so that children exist before their parents. Nothing runs in
+        // a held namespace, so there the order does not matter, and many runs are restored at once.
         let at_once = if self.is_held { 64 * CONCURRENT_WORKFLOWS } else { 1 };
         while runs.peek().is_some() {
             self.restore_entries(rows, runs.by_ref().take(at_once).collect())
@@ -154,7 +157,8 @@ impl Restorer<'_> {
         Ok(())
     }
 
-    /// Returns a closed run, and adds anything else that can be restored to `open`.
+    /// Looks up one entry of the visibility index. Returns it if it is a closed run, adds it to `open` if it is an open
+    /// run or a schedule, and reports anything else as failed.
     fn classify(
         &self,
         rows: &dyn StateStore,
@@ -189,7 +193,8 @@ impl Restorer<'_> {
                 self.observe(&subject(&entity.encoded_id), Err(NotRestored::Failed(reason.into())))?;
             }
             EntityKind::Workflow if is_open => {
-                // A reset gives a parent a later start time than its children.
+                // A reset gives a parent a later start time than its children, so order runs by their first event's
+                // time instead.
                 let run = loader::run(rows, slot, &entity, &run_id).ok().flatten();
                 open.runs
                     .push((run.map_or(0, |(run, _)| run.first_event_time), Entry { entity, run_id }));

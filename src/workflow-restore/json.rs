@@ -14,7 +14,8 @@ use serde_json::{Map, Value};
 
 use super::{NotRestored, Restorer, Upload};
 
-/// The fields that Temporal has renamed or removed: a message, a former name, and the current name or nothing.
+/// The fields that Temporal has renamed or removed: the message, the field's former name, and its current name, which
+/// is empty if the field was removed.
 const RETIRED_FIELDS: [(&str, &str, &str); 9] = [
     ("ActivityTaskScheduledEventAttributes", "namespace", ""),
     (
@@ -50,7 +51,7 @@ const RETIRED_FIELDS: [(&str, &str, &str); 9] = [
         "workerVersion",
     ),
 ];
-/// The parts of enum values that Temporal has renamed.
+/// The parts of enum values that Temporal has renamed: the former text, and the current text.
 const RETIRED_VALUES: [(&str, &str); 2] = [
     ("UPDATE_REQUESTED", "UPDATE_ADMITTED"),
     ("UpdateRequested", "UpdateAdmitted"),
@@ -89,7 +90,8 @@ impl JsonRun {
         let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = first else {
             bail!("it does not begin with the start of a run");
         };
-        // A reset copies the first event of its base run.
+        // A reset copies the first event of its base run, including that run's id. So prefer the new run id from the
+        // last reset.
         let reset_id = events.iter().rev().find_map(|event| match &event.attributes {
             Some(Attributes::WorkflowTaskFailedEventAttributes(failed))
                 if failed.cause() == WorkflowTaskFailedCause::ResetWorkflow =>
@@ -187,7 +189,7 @@ fn modernize(value: &mut Value, kind: &Kind) -> anyhow::Result<()> {
 fn modernize_fields(fields: Map<String, Value>, message: &MessageDescriptor) -> anyhow::Result<Map<String, Value>> {
     let mut current = Map::new();
     for (given, mut value) in fields {
-        // Some tools write the names of the proto files, such as `bundle_id`.
+        // Some tools write the names of the proto files, such as `bundle_id`, so ignore case and underscores.
         let is_given = |former: &str| former.eq_ignore_ascii_case(&given.replace('_', ""));
         let retired = RETIRED_FIELDS
             .iter()
@@ -212,7 +214,8 @@ fn modernize_fields(fields: Map<String, Value>, message: &MessageDescriptor) -> 
     Ok(current)
 }
 
-/// Returns whether the keys of a message's JSON are its fields. A payload may have been replaced by its decoded value.
+/// Returns whether the keys of a message's JSON are its fields. That is not certain for a payload, which a tool may
+/// have replaced by its decoded value.
 fn has_named_fields(message: &MessageDescriptor) -> bool {
     message.package_name().starts_with("temporal.") && !message.is_map_entry() && !message.name().starts_with("Payload")
 }

@@ -52,7 +52,7 @@ pub use self::json::JsonRun;
 /// The size at which a chunk of history is sent.
 const CHUNK_BYTES: usize = 512 << 10;
 const CONCURRENT_WORKFLOWS: usize = 16;
-/// Applies while the cluster is unavailable or busy.
+/// How a call is retried while the cluster is unavailable or busy.
 const RETRY: RetryPolicy =
     RetryPolicy::constant("restore", Duration::from_millis(250)).with_time_limit(Duration::from_secs(60));
 
@@ -77,7 +77,7 @@ pub struct Origin<'a> {
     pub name: &'a str,
     /// Its id, or empty if that is unknown.
     pub id: &'a str,
-    /// The settings to create the namespace with if it does not exist, and the id of their cluster.
+    /// The settings to create the namespace with if it does not exist, and the id of the cluster that they come from.
     pub settings: Option<(&'a Namespace, &'a str)>,
 }
 
@@ -114,12 +114,14 @@ struct Upload<'a> {
     next_event_id: i64,
     /// The events of earlier chunks that initiate a request to another workflow which is still unanswered.
     pending: Vec<HistoryEvent>,
-    /// The namespaces and first runs of the children that the run waits for, by the ids of their first events.
+    /// The namespace and first run of each child that the run waits for, by the id of the event that initiated the
+    /// child.
     children: BTreeMap<i64, (String, WorkflowExecution)>,
 }
 
 impl<'a> Restorer<'a> {
-    /// Finds the namespace `name`. If it does not exist and `origin` has settings, creates it, held.
+    /// Finds the namespace `name`. If it does not exist and `origin` has settings, creates it as a held namespace, in
+    /// which nothing runs until [`Restorer::finish`].
     ///
     /// # Errors
     /// The call failed, or the namespace does not exist or accepts no restores.
@@ -151,7 +153,7 @@ impl<'a> Restorer<'a> {
             to_name: name.into(),
             to_id,
         };
-        // Nothing runs in a held namespace, so its runs are restored in any order.
+        // Nothing runs in a held namespace, so its runs are restored in any order, and children are not checked.
         Ok(Self {
             admin,
             workflows,
@@ -189,7 +191,7 @@ impl<'a> Restorer<'a> {
             .map(drop)
     }
 
-    /// Restores runs, given by workflow id and run id, several at a time. Those of one workflow id keep their order.
+    /// Restores runs, given by workflow id and run id, several at a time. The runs of one workflow id keep their order.
     async fn restore_runs<T>(
         &self,
         runs: impl IntoIterator<Item = (String, String, T)>,
@@ -236,6 +238,7 @@ impl<'a> Restorer<'a> {
     }
 
     fn new_import_id(&self) -> u64 {
+        // Setting the lowest bit keeps the id from being 0.
         self.entropy.next() as u64 | 1
     }
 
@@ -251,8 +254,8 @@ impl<'a> Restorer<'a> {
         Ok(())
     }
 
-    /// Describes a run, or returns `None` if it does not exist. An empty namespace is the destination, and an empty
-    /// run id the current run.
+    /// Describes a run, or returns `None` if it does not exist. An empty `namespace` means the destination namespace,
+    /// and an empty `run_id` means the current run.
     async fn describe(
         &self,
         namespace: &str,
@@ -423,7 +426,8 @@ impl Upload<'_> {
         let mut terminated = Vec::new();
         for (namespace, child) in self.children.values() {
             let WorkflowExecution { workflow_id, run_id } = child;
-            // Retention may have deleted the first run of a child that is still open.
+            // Retention may have deleted the first run of a child that is still open. So look at the child's current
+            // run before looking for its first run.
             match restorer
                 .describe(namespace, workflow_id, "")
                 .await?
@@ -438,6 +442,7 @@ impl Upload<'_> {
         }
 
         let is_complete = missing.is_empty() && terminated.is_empty();
+        // The empty name means the destination namespace.
         if is_complete
             || restorer
                 .describe("", self.workflow_id, &self.chunk.run_id)
@@ -458,7 +463,8 @@ impl Upload<'_> {
         )))
     }
 
-    /// Deletes what has been staged. If this fails, the cluster does so after a while.
+    /// Deletes the chunks that have been sent. A failure is ignored, because the cluster deletes abandoned chunks after
+    /// a while.
     async fn discard(&self) {
         let discard = import::Kind::Discard(self.chunk.run_id.clone());
         drop(
@@ -468,6 +474,7 @@ impl Upload<'_> {
         );
     }
 
+    /// Sends one chunk. Returns the ids of the events whose requests to other workflows are still unanswered.
     async fn send(&self, chunk: ImportRun) -> Result<Vec<i64>, NotRestored> {
         let encoded_id = EntityKind::Workflow.encode(self.workflow_id);
         let kind = import::Kind::Run(Box::new(chunk));
@@ -492,7 +499,8 @@ async fn retry<T>(call: impl AsyncFn() -> Result<Response<T>, Status>) -> Result
     RETRY.begin().run(|| call(), is_retried).await.map(Response::into_inner)
 }
 
-/// Returns whether a quota or a full disk has rejected a call. No other limit of these calls has the same causes.
+/// Returns whether a quota or a full disk has rejected a call. No other limit on these calls uses the same
+/// `ResourceExhaustedCause` values.
 fn is_no_room(status: &Status) -> bool {
     let detail = rpc::Status::decode(status.details())
         .ok()

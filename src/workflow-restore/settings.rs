@@ -17,8 +17,8 @@ use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueueConfig;
 use super::{Outcome, Restorer, retry};
 
 impl Restorer<'_> {
-    /// Gives the held namespace the settings that its origin has in `view`. Call it before runs are restored, so that
-    /// the limits apply to them.
+    /// Gives the held namespace the settings that the original namespace has in `view`, which is the backup's metadata.
+    /// Call it before runs are restored, so that the limits apply to them.
     ///
     /// # Errors
     /// The cluster failed.
@@ -46,7 +46,8 @@ impl Restorer<'_> {
     }
 }
 
-/// Returns each change with its subject.
+/// Returns the changes that recreate the settings of the namespace with this id, each with a description for the
+/// report.
 fn changes(view: &MetaView, id: &str) -> Vec<(String, Change)> {
     let mut changes = Vec::new();
     for entry in view.deployments(id).into_iter().flat_map(NamespaceDeployments::iter) {

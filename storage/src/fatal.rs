@@ -22,7 +22,7 @@ pub struct FatalError {
 }
 
 impl FatalError {
-    /// Takes the message and the kind of `error`.
+    /// Takes the message of `error`, and records whether its cause is a full disk.
     pub fn of(error: &(dyn Error + 'static)) -> Self {
         Self {
             message: error.to_string(),
@@ -50,7 +50,7 @@ impl FatalError {
 /// Returns whether `error`, or any of its causes, is a full disk or an exhausted disk quota.
 pub fn is_disk_full(error: &(dyn Error + 'static)) -> bool {
     if let Some(error) = error.downcast_ref::<io::Error>() {
-        // Its `source` would skip the error that it wraps.
+        // `io::Error::source` skips the error that it wraps, so use `get_ref`.
         return matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
             || error.get_ref().is_some_and(|inner| is_disk_full(inner));
     }

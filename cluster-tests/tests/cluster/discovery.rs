@@ -132,7 +132,7 @@ async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
     wait_unready(third, &["all.test", "the name lookup failed"]).await;
     publish(Some(1));
     let silent = format!("all.test:{port} (127.0.1.1:{port}): Connection refused");
-    wait_unready(third, &[&silent, "in no cluster either"]).await;
+    wait_unready(third, &[&silent, "not in a cluster either"]).await;
     wait_cli_error(&cluster, 3, &["status"], &silent).await;
     wait_rejects_clients(&cluster, 2, "belongs to no cluster yet").await;
     let checked = until("a health check", RECOVERY_TIMEOUT, || async {

@@ -3,7 +3,7 @@
 //! This is the largest generated crate. It is separate from `bristlecone-proto`, which re-exports it, so that a
 //! change to one of our own messages does not recompile it.
 
-// `cargo test --lib` ignores `test = false`.
+// `cargo test --lib` ignores `test = false`, so make the crate empty in that build.
 #![cfg(not(test))]
 #![forbid(unsafe_code)]
 

@@ -3,7 +3,7 @@
 //! They have their own crate so that `storage` and `raft` do not wait for Temporal's API to compile, and are not
 //! rebuilt when another message changes.
 
-// `cargo test --lib` ignores `test = false`.
+// `cargo test --lib` ignores `test = false`, so make the crate empty in that build.
 #![cfg(not(test))]
 #![forbid(unsafe_code)]
 

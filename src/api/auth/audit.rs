@@ -1,5 +1,6 @@
 //! The audit log: records of administrative and destructive calls, terminations and deletions, denied calls, and
-//! sign-ins to the console.
+//! sign-ins to the console. The checks in `guard.rs` write the records of calls. A *tenant* is a group of callers who
+//! share a limit. For an audited call, it is the call's namespace, or the caller if the call has no namespace.
 //!
 //! # Contract
 //! - An audited call has two records. It proceeds only after the first is written and, in a file, synced. A call that
@@ -46,9 +47,10 @@ const NAME_BYTES_MAX: usize = 256;
 const ID_BYTES_MAX: usize = 1_000;
 /// The fields of `ids` that are recorded in full, because any part of them can select something to act on.
 const WHOLE_FIELDS: [&str; 6] = ["query", "targets", "search_attributes", "namespaces", "key_max", "keys"];
-/// The most bytes of such a field in one record.
+/// The most bytes of one of the [`WHOLE_FIELDS`] in one record.
 const PART_BYTES_MAX: usize = 8_000;
-/// Such a field counts as a further call for each this many bytes, which is about what a call's records take.
+/// For the tenant's rate limit, the [`WHOLE_FIELDS`] count as one further call for each this many bytes, which is about
+/// the size of a call's records.
 const PART_BYTES_PER_CALL: usize = 1_024;
 /// Records that a rate-limited lane accepts in one burst.
 const BURST_RECORDS: u64 = 1_000;
@@ -58,11 +60,11 @@ const DENIALS_PER_SECOND: f64 = 1.0;
 const SIGN_INS_PER_SECOND: f64 = 1.0;
 /// Sustained rate of one tenant's audited calls.
 const TENANT_CALLS_PER_SECOND: f64 = 200.0;
-/// Long ids count as further calls, one for each this many bytes.
+/// For the tenant's rate limit, long ids count as one further call for each this many bytes.
 const ID_BYTES_PER_CALL: usize = 256;
-/// The longest wait for that rate.
+/// The longest that a call waits for its tenant's rate limit. A call that would wait longer is rejected.
 const THROTTLE_TIME_MAX: Duration = Duration::from_secs(2);
-/// Beyond this many tenants, those that are not being throttled are forgotten.
+/// Beyond this many tenants, the rate limiters of the tenants that are not being throttled are dropped.
 const TENANTS_MAX: usize = 10_000;
 /// The longest wait for the first record of a call to be written.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -96,7 +98,7 @@ pub struct AuditLog {
     dropped: Arc<Dropped>,
 }
 
-/// The fields of a record that describe its call.
+/// What a record says about the progress or the result of its call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
     Started,
@@ -112,7 +114,8 @@ pub(super) enum Outcome {
 /// A call to record.
 pub(super) struct Event<'a> {
     pub outcome: Outcome,
-    /// The number that the two records of an audited call share, or else 0.
+    /// The number that the two records of an audited call share. It is 0 for a denial or a sign-in, which has one
+    /// record.
     pub call: u64,
     pub service: &'static str,
     pub method: &'static str,
@@ -208,7 +211,8 @@ impl AuditLog {
         }
     }
 
-    /// Writes the pending summaries, and waits until all records are written, for at most a second.
+    /// Writes the pending summaries of routine deletions, and waits until all records are written, for at most a
+    /// second.
     pub async fn flush(&self) {
         self.summarize(|_| true);
         if let Some(file) = &self.file {
@@ -216,7 +220,8 @@ impl AuditLog {
         }
     }
 
-    /// Writes the first record of a call, and returns the call's number.
+    /// Writes the first record of a call, and returns the call's number. `tenant` is `None` for the cluster's admin and
+    /// while authorization is off, and no rate limit then applies.
     ///
     /// # Errors
     /// `RESOURCE_EXHAUSTED` if `tenant` makes too many calls, or `UNAVAILABLE` if the record cannot be written.
@@ -293,13 +298,15 @@ impl AuditLog {
         }
     }
 
-    /// Writes the records that precede an effect, within [`WRITE_TIMEOUT`].
+    /// Writes the records that must be stored before a call or a removal takes effect, within [`WRITE_TIMEOUT`]. With
+    /// `may_use_reserve`, the records may use the last disk space that the file has reserved for a full disk.
     async fn write_synced(&self, records: &[Record], may_use_reserve: bool) -> Result<(), String> {
         let write = async {
             if let Some(file) = &self.file {
                 return file.append_synced(records, may_use_reserve).await;
             }
-            // Half of the queue is left for the outcomes.
+            // Without a file, the records go to the queue of the node's log. Wait until that queue is less than half
+            // full, so that the other half is left for the records of outcomes.
             while stdio::is_stderr_half_full() {
                 sleep(STDERR_POLL_INTERVAL).await;
             }
@@ -427,7 +434,8 @@ impl Lane {
 }
 
 impl Dropped {
-    /// Counts a dropped record that would have reported `earlier` others.
+    /// Counts a dropped record. `earlier` is the number of drops that this record was to report, and which the next
+    /// record must now report instead.
     fn count(&self, lane: Lane, reason: &'static str, earlier: u64) {
         self.0.fetch_add(earlier + 1, Ordering::Relaxed);
         let kind = if lane.is_denial() { "denied" } else { "administrative" };

@@ -1,4 +1,5 @@
-//! The interface that decides whether a caller may make a call.
+//! The interface that decides whether a caller may make a call. `Guard` asks the authorizer, and an embedding
+//! application can replace the default one.
 
 use std::fmt::Debug;
 
@@ -47,7 +48,7 @@ pub struct CallTarget<'a> {
     pub namespace: &'a str,
     /// The permission that the RPC declares.
     pub permission: Permission,
-    /// A role that may make this call without that permission.
+    /// A role that may make this call even without `permission`, such as the `tasks` role for a worker's poll.
     pub narrow_role: Option<Roles>,
 }
 

@@ -1,8 +1,10 @@
-//! Who a caller is, and which roles it has.
+//! A caller's *claims*: who the caller is, and which roles it has. A claim mapper derives them from the call's
+//! credentials, and the authorizer decides by them.
 
 use std::collections::BTreeMap;
 
-/// A set of roles. Temporal's four have the same bit values as there.
+/// A set of roles. `worker`, `read`, `write` and `admin` have the same bit values as in Temporal. `tasks` and `metrics`
+/// are our own.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Roles(u8);
 

@@ -12,7 +12,7 @@ pub(super) const NO_CREDENTIALS: &str =
 
 /// Allows a call if the caller has the role that the RPC declares, or a higher one: `admin` includes `write`, and
 /// `write` includes `read`. System roles apply to the cluster and to every namespace. The `worker` role allows nothing.
-/// The roles `tasks` and `metrics` allow the methods that name them.
+/// The roles `tasks` and `metrics` allow only the methods that have them as their `narrow_role` in the RPC table.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct DefaultAuthorizer;
 

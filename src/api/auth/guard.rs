@@ -1,4 +1,6 @@
-//! Combines the claim mapper, the authorizer and the audit log into the checks that every client call passes.
+//! Combines the claim mapper, the authorizer and the audit log into the checks that every client call passes. The claim
+//! mapper turns credentials into *claims*, which are the caller's name and roles. An *open* method needs no
+//! credentials.
 //!
 //! # Contract
 //! 1. [`Guard::admit`] runs before the request is read, and returns the [`Caller`]. It authorizes a cluster-wide call.
@@ -62,7 +64,7 @@ pub struct StaleKeyAllowed;
 pub struct Origin<'a> {
     /// The credentials of the call and its connection.
     pub credentials: Credentials<'a>,
-    /// The owner of `credentials.certificate`.
+    /// The same certificate as `credentials.certificate`, as an `Arc` that the call can keep.
     pub certificate: Option<&'a Arc<ClientCertificate>>,
     /// The peer's address. `None` for an in-process call.
     pub remote: Option<SocketAddr>,
@@ -74,7 +76,7 @@ pub struct Caller {
     guard: Arc<Guard>,
     method: Method,
     claims: Option<Arc<Claims>>,
-    /// Set if there are claims.
+    /// The credentials, kept so that they can be checked again. Set if there are claims.
     presented: Option<Presented>,
     remote: Option<SocketAddr>,
     /// Set while an audited call runs.
@@ -120,7 +122,8 @@ impl Guard {
     /// Identifies the caller of `method`. Returns `None` if the call needs neither authorization nor an audit record.
     ///
     /// # Errors
-    /// The credentials are invalid or cannot be checked, or there are none and no request could make up for that.
+    /// The credentials are invalid or cannot be checked, or the call has no credentials and would be denied whatever
+    /// its request is.
     pub async fn authenticate(
         self: &Arc<Self>,
         method: Method,
@@ -161,6 +164,7 @@ impl Guard {
             return Ok(None);
         };
         if !method.requirement.needs_namespace() {
+            // Authorize the call without a namespace.
             caller.authorize("").await?;
         }
         Ok(Some(caller))
@@ -174,7 +178,8 @@ impl Guard {
         )
     }
 
-    /// Returns the caller of an operation that another node has authenticated for, so that it can be recorded.
+    /// Returns a caller with the given `name`, for an operation that another node has already authenticated, so that
+    /// this node can record the operation in its audit log.
     pub fn peer(self: &Arc<Self>, method: Method, name: String) -> Caller {
         let mut caller = self.anonymous(method, None);
         caller.claims = Some(Arc::new(Claims {
@@ -259,7 +264,8 @@ impl Caller {
     }
 
     /// Returns the tenant whose share of connections the call uses. Callers with roles in the same namespaces are one
-    /// tenant, and others go by their name. `None` for the cluster's admin, and while authorization is off.
+    /// tenant. A caller without a role in any single namespace is identified by its name instead. `None` for the
+    /// cluster's admin, and while authorization is off.
     pub fn tenant(&self) -> Option<u64> {
         let anonymous = Claims::default();
         let mut hasher = DefaultHasher::new();
@@ -276,7 +282,7 @@ impl Caller {
     /// Checks the credentials again, unless they were checked within the last second.
     ///
     /// # Errors
-    /// They are no longer valid, have other roles now, or cannot be checked.
+    /// The credentials are no longer valid, have other roles now, or cannot be checked.
     pub async fn confirm(&self) -> Result<(), Refusal> {
         let is_due = self
             .presented
@@ -381,6 +387,7 @@ impl Caller {
         let Some(audit) = &self.guard.audit else {
             return Ok(());
         };
+        // The audit log limits a call by its namespace if it has one, and otherwise by its caller.
         let tenant = self.tenant().map(|own| {
             if namespace.is_empty() {
                 own

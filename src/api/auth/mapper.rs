@@ -1,4 +1,5 @@
-//! The interface that turns credentials into claims.
+//! The interface that turns credentials into *claims*: the caller's name and roles. `Guard` calls it, and an embedding
+//! application can replace or extend the built-in implementation.
 
 use std::fmt::Debug;
 use std::sync::Arc;

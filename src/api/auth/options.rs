@@ -19,7 +19,8 @@ pub struct AuthOptions {
     /// File that audit records are appended to. With `None`, they go to the data directory and the node's log.
     pub audit_log: Option<PathBuf>,
     /// The size of the audit log with its rotated files, in bytes. With 0, the node neither rotates `audit_log` nor
-    /// keeps a file in the data directory.
+    /// keeps a file in the data directory. With `None`, it does not rotate `audit_log`, and the file in the data
+    /// directory has the default size.
     pub audit_log_bytes: Option<u64>,
     /// Whether other machines may call the node without authorization (`--insecure`). It then keeps an audit log too.
     pub is_insecure: bool,

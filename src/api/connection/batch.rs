@@ -1,4 +1,5 @@
-//! Collects the small writes of a connection into one system call.
+//! Collects the small writes of a client's connection into one system call. `serve.rs` wraps each socket in a
+//! [`WriteBatch`]. A *batch* here is a buffer of bytes to send, and has nothing to do with a shard's batch.
 //!
 //! The HTTP/2 library flushes after nearly every response, and again after the response's trailers. One commit
 //! completes many calls, so most of those writes could share a packet, which also saves the client a wake-up for each.

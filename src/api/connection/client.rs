@@ -1,4 +1,6 @@
-//! The state of one client connection: its socket and its calls.
+//! The state of one client connection: its socket and its calls. `serve.rs` creates it, and admission reports each call
+//! to it. When connections run short, an idle connection is *evicted* (closed) to make room for a new one. An *open*
+//! method needs no credentials.
 //!
 //! # Contract
 //! - A connection is busy, and cannot be evicted, from the arrival of a whole request until its response is written.
@@ -40,7 +42,7 @@ pub(crate) struct Client(Arc<Shared>);
 struct Shared {
     usage: Usage,
     is_reserved: bool,
-    /// Whether the socket took no bytes at the last attempt.
+    /// Whether the socket accepted no bytes at the last attempt to write.
     is_blocked: AtomicBool,
     activity: Mutex<Activity>,
 }
@@ -99,7 +101,7 @@ pub(crate) struct Running {
     call: u64,
     /// Whether this is an anonymous call of an open method.
     is_guest: bool,
-    /// Whether no other call was running on the connection when this one began.
+    /// Whether no other call was running on the connection when this call began.
     pub began_alone: bool,
 }
 
@@ -236,8 +238,8 @@ impl Unsent {
         }
     }
 
-    /// Returns `data`, which now keeps the response charged. The HTTP library retains the bytes until it has written
-    /// them, even after it has consumed the body.
+    /// Returns `data`, which now keeps the response charged until it is dropped. The charge follows the bytes, and not
+    /// the body, because the HTTP library consumes the body first and retains the bytes until it has written them.
     pub fn tie(&self, data: Bytes) -> Bytes {
         tie(data, self.clone())
     }
@@ -259,8 +261,8 @@ pub(super) fn tie(data: Bytes, guard: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Tied { data, _guard: guard })
 }
 
-/// Read limit for a client that does not read. Some frames cost memory until their response is written, and the
-/// HTTP/2 library does not limit all of them.
+/// The most bytes that are read from a client while it does not read what we send. Some frames cost memory until their
+/// response is written, and the HTTP/2 library does not limit all of them.
 const READ_WHILE_BLOCKED_BYTES_MAX: usize = 16 << 10;
 
 /// An accepted socket.
@@ -320,6 +322,7 @@ impl Handshake {
     /// Records received bytes and returns whether they complete the handshake.
     fn advance(&mut self, bytes: &[u8]) -> bool {
         self.received += bytes.len();
+        // Keep the preface, and the three bytes after it, which are the length of the first frame's payload.
         self.head.extend(bytes.iter().take(PREFACE_BYTES + 3 - self.head.len()));
         let Some(&[high, middle, low]) = self.head.get(PREFACE_BYTES..) else {
             return false;
@@ -334,7 +337,8 @@ impl Handshake {
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.read_since_yield >= READ_BYTES_PER_YIELD {
-            // Returning `Pending` once is not enough: hyper reads again after each stream that it accepts.
+            // Keep returning `Pending` until the thread's other tasks have run. Returning it once is not enough: hyper
+            // reads again after each stream that it accepts.
             if !self.turn.get_or_insert_with(|| Turn::request(cx)).has_come() {
                 return Poll::Pending;
             }
@@ -342,7 +346,8 @@ impl AsyncRead for Socket {
             self.turn = None;
         }
         if self.read_while_blocked >= READ_WHILE_BLOCKED_BYTES_MAX {
-            // The same task waits to write, and is woken by that.
+            // No waker is registered here. This task is already waiting to write, and the next successful write resets
+            // the count and wakes it.
             return Poll::Pending;
         }
         let before = buf.filled().len();

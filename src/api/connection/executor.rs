@@ -1,7 +1,8 @@
-//! Starts the calls of an HTTP/2 connection, with backpressure.
+//! Starts the calls of an HTTP/2 connection, with backpressure. `serve.rs` gives one executor to hyper for each
+//! connection.
 //!
 //! The limit on concurrent streams does not bound a connection's tasks. A stream that is reset stops counting
-//! immediately, while its task may still wait for a thread.
+//! immediately, while its task may still wait for a thread. So the executor limits the tasks that have not run yet.
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ use tokio::task::coop::unconstrained;
 /// The most tasks of one connection that have not run yet.
 const WAITING_MAX: usize = 32;
 
-/// The executor of one connection. Each waiting task has a reference to it.
+/// The executor of one connection. Each task that has not run yet holds a clone of the `Arc`, so the reference count
+/// tells how many are waiting.
 #[derive(Debug, Clone)]
 pub(super) struct Executor(Arc<Queue>);
 
@@ -29,7 +31,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
             tokio::spawn(async move { queue.wait().await }.then(|()| call));
             return;
         }
-        // The connection's own task begins the call, and reads nothing meanwhile. A call that was reset ends here.
+        // Too many tasks are waiting. Poll the call once on the connection's own task, which reads no further requests
+        // meanwhile. A call that the client has reset ends in this poll, and needs no task.
         let mut call = Box::pin(call);
         if unconstrained(&mut call).now_or_never().is_none() {
             tokio::spawn(call);

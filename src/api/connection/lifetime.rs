@@ -1,4 +1,6 @@
-//! Decides when a connection gets a GOAWAY and when it is closed. Performs no I/O.
+//! Decides when a connection gets a GOAWAY and when it is closed. Performs no I/O. The task of each connection in
+//! `serve.rs` calls [`Lifetime::step`] in a loop, and does what it returns. The *grace period* is the time from GOAWAY
+//! until the connection is closed. The *drain time* is a similar limit for a node that is stopping.
 //!
 //! HTTP/1 has no GOAWAY. Such a connection is closed after its current response instead.
 
@@ -93,7 +95,8 @@ impl Lifetime {
                 .max(since + DRAIN_TIME_MIN)
         });
         let idle_since = progress.last_call.unwrap_or(self.accepted);
-        // An admin call, such as a drain, may run longer than the grace period.
+        // An admin call, such as the drain of a node, may run longer than the grace period, so the grace period does
+        // not close a connection that has one.
         let graced = if progress.admin_requests == 0 {
             self.goaway
         } else {

@@ -1,4 +1,5 @@
-//! Accepts the connections of a port, and serves HTTP on each.
+//! Accepts the connections of a port, and serves HTTP on each. The API port, the HTTP port and the console's port all
+//! call [`serve`], each with its own handler.
 //!
 //! # Contract
 //! - The memory budget and the file descriptor budget limit the number of connections. When every connection is busy, a
@@ -104,7 +105,8 @@ impl Pools {
         }
     }
 
-    /// Returns a slot, and whether it is a reserved one.
+    /// Returns a place in a pool of connections, and whether it is a reserved one. This `Slot` is unrelated to the
+    /// slots of shards.
     async fn admit(&self, port: Port) -> Option<(Slot, bool)> {
         if let Some(slot) = self.regular.admit().await {
             return Some((slot, false));
@@ -155,7 +157,7 @@ pub fn serve<'a>(
 ) -> BoxFuture<'a, ()> {
     Box::pin(async move {
         let Listener { socket: listener, tls } = listener;
-        // Each connection holds a receiver.
+        // Each connection holds a receiver, so `closed()` below waits until all connections have ended.
         let stopping = watch::Sender::new(None);
         let admit = async |stream: TcpStream| {
             if let Some((slot, is_reserved)) = options.pools.admit(options.port).await {
@@ -265,7 +267,8 @@ impl Connection {
         let remote = self.remote;
         let uncharged = Uncharged::new(self.options.pools.uncharged.clone());
         let queue = self.options.pools.time_slice.queue();
-        // The calls of HTTP/1 run in the connection's own task.
+        // Each call of HTTP/2 has a task of its own, which must wait for its turn in the time slice that client calls
+        // share. The calls of HTTP/1 run in the connection's own task, which already does so.
         let call_queue = is_http2.then(|| queue.clone());
         let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
             if let Some(remote) = remote {
@@ -305,7 +308,8 @@ impl Connection {
                         Some(()) = OptionFuture::from(verified.as_mut().map(VerifiedClient::follow_reload)) => continue,
                         ended = batch.drive(&mut http) => return matches!(ended, Ok(Ok(()))),
                     }
-                    // If this process was paused, data that the client sent in time may still be unread.
+                    // If this process was paused, data that the client sent in time may still be unread. So read once
+                    // more before a timer can close the connection.
                     if let std::task::Poll::Ready(ended) = futures::poll!(pin!(batch.drive(&mut http))) {
                         return matches!(ended, Ok(Ok(())));
                     }
@@ -386,7 +390,7 @@ fn http2_builder(settings: &ConnectionSettings, streams_max: u32, queue: Queue) 
         // By default, the HTTP/2 library treats 20 calls that are canceled before they are read as an attack, and
         // closes the connection with all its other calls. A node that stalls briefly sees many more than that.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
-        // The library has a similar limit for calls that the server rejects before their message has arrived.
+        // Turn off the library's similar limit for calls that the server rejects before their message has arrived.
         .max_local_error_reset_streams(None)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -1,5 +1,5 @@
 //! Limits the memory of unsent responses that are not charged to the memory budget: errors, and responses to anonymous
-//! callers.
+//! callers. `serve.rs` passes every response through [`Uncharged::track`].
 //!
 //! # Contract
 //! Such a response cannot be rejected, because the rejection would itself be an uncharged response. Instead, a
@@ -67,7 +67,8 @@ impl Uncharged {
         let bytes = STREAM_BYTES + header_bytes + body_bytes;
         let has_body = !response.body().is_end_stream();
         let [own, all] = [&self.own, &self.all].map(|count| count.0.fetch_add(bytes, Ordering::Relaxed));
-        // Flow control does not apply to headers, so they wait only for this node, unless the socket is full.
+        // A response without a body is only headers, to which flow control does not apply. The client can delay it only
+        // by letting the socket fill up, so otherwise it is no reason to close the connection.
         if own > CONNECTION_BYTES_MAX && all > BYTES_MAX && (has_body || client.is_blocked()) {
             client.close();
         }
@@ -85,12 +86,14 @@ impl Uncharged {
                 move |frame: http_body::Frame<Bytes>| frame.map_data(|data| tie(data, Arc::clone(&counted)));
             return response.map(|body| Body::new(body.map_frame(tie_frame)));
         }
-        // The HTTP library keeps a header's value until it has written it.
+        // The response has no body, so tie the count to a header's value, which the HTTP library keeps until it has
+        // written it.
         if let Some(value) = response.headers_mut().values_mut().next()
             && let Ok(tied) = HeaderValue::from_maybe_shared(tie(Bytes::copy_from_slice(value.as_bytes()), counted))
         {
             *value = tied;
-            // This keeps it out of the table for header compression, which would hold it for longer.
+            // Marking the value as sensitive keeps it out of the table for header compression, which would hold it for
+            // longer.
             value.set_sensitive(true);
         }
         response

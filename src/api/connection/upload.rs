@@ -1,4 +1,5 @@
-//! Receives the body of a request within the memory budget.
+//! Receives the body of a request (an *upload*) within the memory budget, for the gRPC, HTTP and console servers. To
+//! *evict* an upload is to fail its request, which frees its memory.
 //!
 //! # Contract
 //! A body is charged for its declared length before it is buffered. When memory is short, stalled uploads are evicted,
@@ -139,7 +140,8 @@ impl Upload<'_> {
                 break;
             };
             let tenant = own.charge.tenant();
-            // A connection that already holds a large share may evict only its own uploads.
+            // A connection that already holds more than an eighth of the memory for uploads may evict only its own
+            // uploads.
             let is_heavy = account.held(tenant).0 > account.capacity() / 8;
             let evicts_any = bytes <= LARGE_BYTES && !is_heavy;
             let victim = table
@@ -164,11 +166,11 @@ impl Upload<'_> {
             let frame = tokio::select! {
                 biased;
                 _ = &mut self.evicted => {
-                    let message = "the request arrived too slowly while memory was short";
+                    let message = "the request arrived too slowly while memory was short; retry";
                     return Err(plain(code::RESOURCE_EXHAUSTED, message));
                 }
                 frame = timeout_at(self.deadline, body.frame()) => {
-                    frame.map_err(|_| plain(code::DEADLINE_EXCEEDED, "the request body did not arrive in time"))?
+                    frame.map_err(|_| plain(code::DEADLINE_EXCEEDED, "the request body did not arrive in time; retry"))?
                 }
             };
             let Some(frame) = frame else { return Ok(None) };

@@ -1,4 +1,6 @@
 //! Encrypted cookies that hold the console's sessions and sign-in attempts. Every node of a cluster can read them.
+//! `session.rs` and `sso.rs` each have a [`Jar`] of them. A value that is too large for one cookie is divided into
+//! parts.
 //!
 //! # Contract
 //! ```text
@@ -35,7 +37,7 @@ pub(super) struct Jar {
     same_site: SameSite,
 }
 
-/// The cookies of one [`Jar`] that a request has, by the rest of their names.
+/// The cookies of one [`Jar`] that a request has, keyed by the part of their names that follows `prefix`.
 pub(super) struct Cookies<'a> {
     jar: &'a Jar,
     key: LessSafeKey,
@@ -47,7 +49,8 @@ pub(super) struct Cookies<'a> {
 }
 
 impl Jar {
-    /// Creates a jar whose key and names are derived from the current token key and from `purpose`.
+    /// Creates a jar whose key and cookie names are derived from `purpose` and from the cluster's current key for
+    /// signing tokens.
     pub fn new(tokens: &Tokens, purpose: &str, path: String, same_site: SameSite) -> Self {
         Self {
             tokens: tokens.clone(),
@@ -71,10 +74,12 @@ impl Jar {
         );
         let mut sent = BTreeMap::new();
         for header in request.get_all(COOKIE) {
-            // Another application on this host may have set a cookie that is not valid text.
+            // Another application on this host may have set a cookie that is not valid text, so decode the header
+            // leniently.
             for cookie in Cookie::split_parse(String::from_utf8_lossy(header.as_bytes())).flatten() {
                 if let Some(name) = cookie.name().strip_prefix(&prefix) {
-                    // Browsers send the cookie with the longest path first.
+                    // If two cookies have the same name, keep the first: browsers send the one with the longest path
+                    // first.
                     sent.entry(name.to_owned()).or_insert_with(|| cookie.value().to_owned());
                 }
             }

@@ -1,4 +1,4 @@
-//! The files of `src/api/console/assets`, which the build script embeds.
+//! Serves the files of `src/api/console/assets`, which the build script embeds. `site.rs` routes requests here.
 //!
 //! # Contract
 //! A path is only ever compared with the names in the list, so no request reaches the file system. A browser
@@ -19,7 +19,7 @@ use crate::http::response;
 pub(super) const INDEX: &str = "index.html";
 /// Each file's path below the directory, and its content.
 const EMBEDDED: &[(&str, &[u8])] = &include!(concat!(env!("OUT_DIR"), "/console_assets.rs"));
-/// The element of [`INDEX`] that receives the public path.
+/// The element of [`INDEX`] that receives the public path, which is the prefix of all of the console's URLs.
 const BASE_ELEMENT: &str = r#"<base href="/">"#;
 const MEDIA_TYPES: [(&str, &str); 5] = [
     (".html", "text/html; charset=utf-8"),
@@ -68,7 +68,7 @@ impl Files {
     /// Returns the file at `path`, without its content if the request says that the browser already has it.
     pub fn respond(&self, path: &str, request: &HeaderMap) -> Option<Response> {
         let file = self.0.get(path)?;
-        // This also finds the weak tag that a compressing proxy makes of ours.
+        // Search for a substring, so that the weak tag (`W/"…"`) that a compressing proxy makes of our tag matches too.
         let has_tag = |tags: &HeaderValue| tags.to_str().is_ok_and(|tags| tags.contains(&file.tag));
         let mut response = if request.get_all(IF_NONE_MATCH).iter().any(has_tag) {
             response::of(StatusCode::NOT_MODIFIED, file.media_type, Bytes::new())

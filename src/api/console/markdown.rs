@@ -17,11 +17,11 @@ use crate::connection::Sender;
 use crate::frontend::Result;
 use crate::http::{Transfer, response};
 
-/// By default, the API accepts 20,000 bytes of details.
+/// The largest request. By default, the API accepts 20,000 bytes of details in user metadata.
 const BODY_BYTES_MAX: usize = 64 << 10;
 /// Bounds the response. Tables and link references can make it much larger than the source.
 const TREE_BYTES_MAX: usize = 256 << 10;
-/// The most that a node adds to the response, besides its text or address.
+/// The most that a `Node` of the tree adds to the response, besides its text or address.
 const NODE_BYTES: usize = 48;
 /// The memory of a response's stream and headers.
 const RESPONSE_EXTRA_BYTES: usize = 8 << 10;
@@ -127,7 +127,7 @@ fn opened_by(tag: &Tag<'_>) -> Element {
         Tag::List(None) => element("ul"),
         Tag::Item => element("li"),
         Tag::Paragraph | Tag::HtmlBlock => element("p"),
-        // The page has the higher levels.
+        // The console's page uses `h1` and `h2` itself, so the user's headings start at `h3`.
         Tag::Heading { level, .. } => element(if *level <= HeadingLevel::H2 { "h3" } else { "h4" }),
         Tag::BlockQuote(_) => element("blockquote"),
         Tag::CodeBlock(_) => element("pre"),

@@ -1,4 +1,5 @@
-//! The settings of the console's port.
+//! The settings of the console's port, which come from the `--ui-*` flags. A *codec server* is Temporal's term for a
+//! service that decodes payloads. The browser calls it directly.
 
 use std::net::SocketAddr;
 

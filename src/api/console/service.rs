@@ -1,4 +1,5 @@
-//! Serves the console's port: rejects forged requests, and routes the others.
+//! Serves the console's port: rejects requests that another site has forged, and routes the others to the console's
+//! files, its own endpoints or the JSON API. The node starts it through [`ConsolePort`].
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -199,8 +200,9 @@ impl Console {
         self.explain_denial(head, response).await
     }
 
-    /// Like Temporal, the API responds with 403 both to an unknown caller and to one without a role. The console's
-    /// script must ask only the first to sign in.
+    /// Turns a 403 response into 401 if the caller is not signed in. Like Temporal, the API responds with 403 both to
+    /// an unknown caller and to a caller without the required role. The console's script must ask only the unknown
+    /// caller to sign in.
     async fn explain_denial(&self, head: &Parts, response: Response) -> Result<Response> {
         if response.status() != StatusCode::FORBIDDEN || !self.grpc.frontend().guard().is_enforcing() {
             return Ok(response);

@@ -1,4 +1,6 @@
-//! `/console/session`: signing in and out, and telling the console's script who its user is.
+//! `/console/session`: signing in and out, and telling the console's script who its user is. A *session* is the user's
+//! own credential in an encrypted cookie, whose name within its jar is empty. `service.rs` calls this module for every
+//! request that needs the credential.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +54,8 @@ struct SignInRequest {
 
 impl Sessions {
     pub fn new(frontend: Frontend, site: Arc<Site>, mapper: Option<Arc<BuiltinClaimMapper>>, has_tls: bool) -> Self {
-        // A link from another site still works, because a page needs no session until its script makes a call.
+        // The cookie can be strict. A link from another site still works, because a page needs no session until its
+        // script makes a call.
         let jar = Jar::new(
             frontend.tokens(),
             "session",
@@ -78,11 +81,13 @@ impl Sessions {
     }
 
     /// Gives a request its session's credential as an `Authorization` header, unless it has a bearer token of its own.
-    /// Any other header is replaced, because it is meant for a proxy in front of the console.
+    /// An `Authorization` header with another scheme is replaced, because it is meant for a proxy in front of the
+    /// console.
     pub fn attach(&self, head: &mut Parts) {
         if has_bearer_token(head) {
             return;
         }
+        // The session's cookie has the empty name, to which the jar adds its prefix.
         let credential = self.cookies(head, false).get("", unix_now(), self.lifetime());
         if let Some(mut header) = credential.and_then(|text| HeaderValue::try_from(format!("{BEARER}{text}")).ok()) {
             header.set_sensitive(true);
@@ -95,7 +100,7 @@ impl Sessions {
         self.frontend.guard().claims(status_origin(head).credentials).await
     }
 
-    /// Checks that a request comes from a user, and admits it under the row of `route`.
+    /// Checks that a request comes from a user, and applies the admission rules that the RPC table has for `route`.
     ///
     /// # Errors
     /// - `UNAUTHENTICATED`: authorization is on, and the request has no valid credential.
@@ -152,6 +157,7 @@ impl Sessions {
     /// Serves `DELETE`.
     pub fn sign_out(&self, head: &Parts) -> Response {
         let mut response = self.description(None, "", None);
+        // The empty prefix matches all of the jar's cookies.
         self.cookies(head, false).remove("", response.headers_mut());
         response
     }
@@ -213,7 +219,8 @@ impl Sessions {
         let has_own_token = has_bearer_token(head);
         self.attach(head);
         let claims = self.identify(head).await;
-        // Otherwise keys could be tried here without leaving a record. A session's credential is not a guess.
+        // Record an invalid bearer token as a failed sign-in. Otherwise keys could be guessed here without leaving a
+        // record. A credential from a session's cookie is not a guess, so it is not recorded.
         if has_own_token && let Err(AuthError::Invalid(reason)) = &claims {
             self.frontend
                 .guard()
@@ -260,7 +267,8 @@ impl Sessions {
         })
     }
 
-    /// `reason` says why the request's credential was not accepted, if it had one.
+    /// Returns the JSON that describes the user and the node to the script. `reason` says why the request's credential
+    /// was not accepted, if it had one.
     fn description(&self, claims: Option<&Claims>, reason: &str, codec_token: Option<&str>) -> Response {
         let node = self.frontend.node();
         let is_admitted = claims.is_some() || !self.frontend.guard().is_enforcing();
@@ -304,7 +312,8 @@ impl Sessions {
     }
 }
 
-/// Returns the origin of a request that must also work without a quorum.
+/// Returns the address and credentials of a request, marked so that an API key is accepted even if the node has no
+/// quorum.
 fn status_origin(head: &Parts) -> Origin<'_> {
     let origin = Origin::of(&head.headers, &head.extensions);
     Origin {

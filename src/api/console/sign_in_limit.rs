@@ -1,4 +1,4 @@
-//! Limits the failed sign-ins of each client address.
+//! Limits the failed sign-ins to the console from each client address. `session.rs` asks it before each attempt.
 //!
 //! # Contract
 //! Addresses are hashed into a fixed number of token buckets, so memory is constant, and an attacker cannot reset a
@@ -40,7 +40,8 @@ impl SignInLimit {
     }
 }
 
-/// One IPv6 host usually has a whole /64 network.
+/// Returns the address under which a client is limited. For IPv6 that is its /64 network, because one host usually has
+/// all of that network.
 fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),

@@ -1,4 +1,6 @@
-//! The part of the console that needs no running node: its paths, its files and its security headers.
+//! The part of the console that needs no running node: its paths, its files and its security headers. `service.rs` uses
+//! it both while the node starts and afterwards. The *public path* is the prefix of all of the console's URLs
+//! (`--ui-public-path`).
 
 use bristlecone_proto::reply::{code, plain};
 use bytes::Bytes;

@@ -79,6 +79,7 @@ impl Sso {
         );
         let cookies = self.jar.open(&head.headers, client.is_redirect_secure());
         if cookies.count() >= ATTEMPTS_MAX {
+            // The empty prefix matches all of the jar's cookies.
             cookies.remove("", response.headers_mut());
         }
         let page = return_path(&self.site, &parameter(head, "return").unwrap_or_default());

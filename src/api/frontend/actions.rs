@@ -1,5 +1,5 @@
-//! Decides which calls count as *actions*, Temporal's unit of usage. The commands of workflows are counted in their
-//! shard, once they have been committed.
+//! Decides which calls count as *actions*, Temporal's unit of usage, so that admission can count them in metrics. The
+//! commands of workflows are not counted here, but in their shard, once they have been committed.
 
 use std::any::Any;
 
@@ -47,7 +47,8 @@ pub(super) fn of(rpc: &str, request: &dyn Any) -> Option<&'static str> {
     )
 }
 
-/// Returns false for a start that found an existing run, and for a poll that did not get a retry.
+/// Returns whether a successful call's response shows that the call was an action. It was not if a start found an
+/// existing run, or if an activity poll got no task or a first attempt.
 pub(super) fn is_confirmed_by(response: &dyn Any) -> bool {
     if let Some(start) = response.downcast_ref::<StartWorkflowExecutionResponse>() {
         start.started

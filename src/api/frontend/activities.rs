@@ -30,7 +30,8 @@ pub(super) fn entity(namespace: &record::Namespace, activity_id: &str) -> Entity
 }
 
 /// Returns the execution that contains an activity: the named workflow, or the standalone activity itself if
-/// `workflow_id` is empty.
+/// `workflow_id` is empty. The workflow id of a standalone activity is its *encoded id*: its own id, with a prefix for
+/// its kind.
 pub(super) fn execution(workflow_id: &str, activity_id: &str, run_id: &str) -> WorkflowExecution {
     let workflow_id = if workflow_id.is_empty() {
         EntityKind::Activity.encode(activity_id)

@@ -16,6 +16,9 @@
 //!
 //! A namespace's rate limit and memory share apply when the handler resolves the namespace (`namespaces.rs`), because
 //! some requests name it only inside a task token.
+//!
+//! An *open* method needs no credentials, and a *guest* is an anonymous caller of one. A *moving* namespace is one that
+//! is being migrated to or from Temporal.
 
 use std::any::Any;
 use std::borrow::Cow;
@@ -59,7 +62,8 @@ use crate::auth::{Caller, Credentials, Origin, Refusal, Requirement};
 /// Maximum size in bytes of an anonymous request to an open method, while authorization is on.
 pub(crate) const GUEST_REQUEST_BYTES_MAX: usize = 1 << 10;
 
-/// The policy of RPCs without a handler, whose requests are read only to be authorized.
+/// The policy of RPCs without a handler, whose requests are read only to be authorized. They have the lowest priority
+/// in the rate limits.
 const UNHANDLED: Policy = Policy {
     quota: Quota::Execution(4),
     priority: Priority::Normal,
@@ -261,7 +265,7 @@ impl AdmittedCall {
         self.caller.as_deref()
     }
 
-    /// Returns the maximum size of the request in bytes, or `None` if that of Temporal's API applies.
+    /// Returns the maximum size of the request in bytes, or `None` if the usual limit for Temporal's API applies.
     pub(crate) fn request_bytes_max(&self) -> Option<usize> {
         let is_guest = self.caller.as_deref().is_some_and(Caller::is_guest);
         if is_guest {
@@ -390,7 +394,8 @@ impl AdmittedCall {
         }
 
         if !findings.is_empty() && steps != Steps::Handler {
-            // A newer CLI must not change something while one of its fields is ignored.
+            // An admin call that changes something is rejected if it has an unknown field. Otherwise a newer CLI could
+            // make a change while one of its fields is ignored.
             let is_strict = rpc.is_admin() && !rpc.requirement.is_read();
             let namespace = name.unwrap_or_default();
             let client = &call.client_name;
@@ -409,7 +414,7 @@ impl AdmittedCall {
             Box::pin(hold::check(&frontend, rpc.while_held, &call, is_cli))
                 .await
                 .map_err(adapt)?;
-            // The call may have waited for the hold to end.
+            // The call may have waited for the hold to end, so check its credentials again.
             if let Some(caller) = &caller {
                 Box::pin(caller.confirm_now()).await?;
             }
@@ -483,7 +488,7 @@ struct CheckedCall {
     frontend: Frontend,
     trace: CallTrace,
     is_cli: bool,
-    /// The action that the call counts as if it succeeds.
+    /// The action (Temporal's unit of usage; see `actions.rs`) that the call counts as if it succeeds.
     action: Option<(Attribution, &'static str)>,
     freshness: Freshness,
     /// The namespace of a long poll.
@@ -514,7 +519,7 @@ impl CheckedCall {
                 && let Some(caller) = caller
             {
                 Box::pin(caller.revoked()).await;
-                // The client's next call is checked in full.
+                // End the poll with a retryable error. The client's next call is then authenticated from the start.
                 return errors::credentials_changed();
             }
             std::future::pending().await
@@ -558,7 +563,8 @@ impl CheckedCall {
 
 impl Screen for AdmittedCall {
     fn note(&mut self, field: &Seen<'_>) {
-        // `fields.txt` does not apply to admin calls, because a restored history may have fields that it rejects.
+        // The rules in `fields.txt` for known fields do not apply to admin calls, because a restored history may have
+        // fields that those rules reject.
         if !(field.is_known() && self.rpc.is_admin()) {
             self.findings.note(field);
         }

@@ -1,4 +1,4 @@
-//! Changes a namespace's archival settings, by Temporal's rules.
+//! Changes a namespace's archival settings, by Temporal's rules. `RegisterNamespace` and `UpdateNamespace` call this.
 //!
 //! # Contract
 //! Histories and visibility records each have a state and a URI. The state may change at any time. Once a URI is set,
@@ -26,7 +26,7 @@ pub(super) struct Setting {
 }
 
 impl Frontend {
-    /// Gives a new namespace the archival settings of a registration that names none.
+    /// Gives a new namespace the default archival settings, as if it were registered without any.
     ///
     /// # Errors
     /// The default location cannot be used.

@@ -1,12 +1,13 @@
-//! Serves histories and lists from a namespace's archive.
+//! Serves histories and lists from a namespace's archive, an object store with copies of its closed runs. The handlers
+//! for history reads and `ListArchivedWorkflowExecutions` call it.
 //!
 //! # Contract
 //! The archive is read only after the cluster has reported that it has no such run, so a store outage never affects a
 //! run that still exists. An outage is `UNAVAILABLE` and a corrupt object is `DATA_LOSS`; neither is ever `NOT_FOUND`.
 //!
 //! An SDK gets an archived history only if it names the run and does not set `skip_archival`, as in Temporal. Programs
-//! rely on `NOT_FOUND` for a workflow id that is not in use. The `temporal` CLI and the console always get it, because
-//! a person who asks for a history wants it wherever it is.
+//! rely on `NOT_FOUND` for a workflow id that is not in use. The `temporal` CLI and the console always get the archived
+//! history, because a person who asks for a history wants it wherever it is.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +81,7 @@ impl Frontend {
         let rows_max = self.archived_page_rows(namespace, page_size)?;
         let filter = visibility::parse(query, namespace, self.query_time(token))?;
         let now = filter.now;
-        // The prefix keeps the tokens of the two kinds of list apart.
+        // With the prefix, a page token of an ordinary list is not valid for an archived list, and the reverse.
         let query_hash = xxhash_rust::xxh3::xxh3_64(format!("archived {filter}").as_bytes());
         let after = match token {
             [] => None,
@@ -282,6 +283,7 @@ impl HistorySource for History {
             .last()
             .map(|last| if reverse { last.ids.start } else { last.ids.end });
         Ok(EventPage {
+            // 0 means that there is no further page.
             next_event_id: next.filter(|next| ids.start < *next && *next < ids.end).unwrap_or(0),
             batches: batches.into_iter().map(|batch| batch.events).collect(),
         })
@@ -292,7 +294,8 @@ impl HistorySource for History {
     }
 }
 
-/// Returns how long a call may wait for the store. The rest of its time is for telling the caller why it failed.
+/// Returns how long a call may wait for the store: nine tenths of its time. The rest is for telling the caller why it
+/// failed.
 fn time_limit(call: &Call) -> Duration {
     call.work_deadline().saturating_duration_since(call.started) * 9 / 10
 }

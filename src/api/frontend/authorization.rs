@@ -88,7 +88,8 @@ pub(super) async fn authorize(frontend: &Frontend, caller: &Caller, target: Targ
         None => given.to_owned(),
     };
 
-    // This applies even if cross-namespace commands are disabled, because their errors differ for unknown namespaces.
+    // Authorize these even if cross-namespace commands are disabled. Otherwise the error for such a command, which
+    // differs for an unknown namespace, would reveal whether a namespace exists.
     for (other, rpc) in commands.into_iter().filter(|(other, _)| *other != own) {
         if let Decision::Deny(reason) = caller.decide(rpc, other).await {
             return Err(caller
@@ -137,7 +138,8 @@ pub(super) async fn authority(frontend: &Frontend, caller: &Caller, access: Meta
     if !frontend.guard().is_enforcing() || method.requirement == Requirement::ClusterAdmin {
         return Authority::System;
     }
-    // Frequent calls change no settings, and must not ask a custom authorizer twice.
+    // Ask the authorizer only for calls that can change settings. The frequent calls change none, and must not ask a
+    // custom authorizer twice.
     let may_decide = method.requirement == Requirement::NamespaceAdmin
         || matches!(access, MetadataAccess::Write)
         || quota == Quota::Metadata;
@@ -190,7 +192,8 @@ async fn authorize_id(frontend: &Frontend, caller: &Caller, id: &str, authorized
         return Ok(name);
     }
 
-    // Stale metadata must not cause a denial, which clients do not retry. Known and unknown ids both wait here.
+    // Stale metadata must not cause a denial, which clients do not retry, so catch up first. Known and unknown ids both
+    // wait here, so the delay does not reveal whether an id exists.
     frontend.catch_up_unadmitted().await?;
     let name = look_up();
     let current = name.as_deref().unwrap_or_default();

@@ -39,7 +39,8 @@ pub struct Backends {
     pub dispatcher: TaskDispatcher,
     /// Runs visibility queries.
     pub visibility: Arc<VisibilityClient>,
-    /// Fences shards when a namespace is deleted.
+    /// Reaches a namespace's data on all shards: lists its task queues and blocked work, and makes the shards use
+    /// current metadata.
     pub namespace_data: Arc<NamespaceData>,
     /// Checks archival URIs.
     pub archive_locations: Arc<ArchiveLocations>,
@@ -51,7 +52,7 @@ pub struct Backends {
     pub metadata: Meta,
     /// The identity and addresses of this node.
     pub node: NodeInfo,
-    /// Seals and opens task and page tokens.
+    /// Signs (*seals*) and verifies (*opens*) task tokens and page tokens.
     pub tokens: Arc<Tokens>,
     /// Authenticates, authorizes and records client calls.
     pub guard: Arc<Guard>,
@@ -65,7 +66,7 @@ pub struct Backends {
     pub clock: Arc<dyn Clock>,
     /// The clock that the test service controls. `None` unless this is an in-memory development server.
     pub test_clock: Option<Arc<TestClock>>,
-    /// Records calls for the live charts.
+    /// Records calls for the console's live charts.
     pub statistics: Arc<Statistics>,
     /// The source of generated ids.
     pub entropy: Arc<dyn Entropy>,
@@ -118,7 +119,7 @@ impl Frontend {
         &self.backends().visibility
     }
 
-    /// Returns the client for namespace deletion.
+    /// Returns the client that reaches a namespace's data on all shards.
     pub fn namespace_data(&self) -> &Arc<NamespaceData> {
         &self.backends().namespace_data
     }
@@ -143,7 +144,7 @@ impl Frontend {
         &self.backends().node
     }
 
-    /// Returns the sealer of task and page tokens.
+    /// Returns the component that signs and verifies task tokens and page tokens.
     pub fn tokens(&self) -> &Tokens {
         &self.backends().tokens
     }
@@ -194,7 +195,7 @@ impl Frontend {
     }
 
     /// Returns by how many bytes a request may exceed its default limit, because a payload limit is raised. A request's
-    /// namespace is not known until it has been read, so this is the same for all.
+    /// namespace is not known until it has been read, so this is the same for all namespaces.
     pub fn extra_request_bytes(&self) -> usize {
         self.dynamic().extra_payload_bytes()
     }

@@ -1,4 +1,5 @@
-//! The context of a call: which client made it, and how long that client waits.
+//! The context of a call: which client made it, and how long that client waits. Admission creates a [`Call`] from the
+//! transport's [`CallMetadata`], and passes it to the handler.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,7 +56,8 @@ pub struct Call {
     pub started: Instant,
     /// The caller's deadline, if it set one.
     pub deadline: Option<Instant>,
-    /// When a long poll must return at the latest: its connection is about to close, or its SDK to stop retrying.
+    /// When a long poll must return at the latest, because its connection is about to close, or its SDK is about to
+    /// stop retrying.
     pub polls_end: Option<Instant>,
     /// Name of the SDK or tool. Empty if the caller did not send one.
     pub client_name: String,
@@ -69,10 +71,10 @@ pub struct Call {
     pub(super) claims: Option<Arc<Claims>>,
     /// The labels of the call's metrics.
     pub(crate) attribution: Attribution,
-    /// Set if this node cannot confirm that the caller's API key is not revoked. The call then gets this error, or the
-    /// pending response of a long poll.
+    /// Set if this node cannot confirm that the caller's API key is not revoked. The call then gets this error or, if
+    /// it is a long poll, a response that tells the caller to poll again.
     pub(super) unconfirmed_key: Option<Box<Rejection>>,
-    /// The run that the attempts of a long poll have found.
+    /// The run that earlier attempts of a long poll have found, so that a retry reads the same run.
     pub(super) progress: Progress,
 }
 
@@ -176,7 +178,7 @@ impl Call {
         self.client_name == "temporal-cli"
     }
 
-    /// Returns whether the caller uses the client of Temporal's Core SDK, which retries no call that is 10 s old.
+    /// Returns whether the caller uses the client of Temporal's Core SDK, which stops retrying a call after 10 s.
     pub(super) fn is_core_sdk(&self) -> bool {
         matches!(
             self.client_name.as_str(),

@@ -1,4 +1,5 @@
-//! Request validation that needs no workflow state. The state machine makes further checks.
+//! Request validation that several handlers share, and that needs no workflow state. The state machine makes further
+//! checks.
 
 use bristlecone_config::Settings;
 use bristlecone_engine::metadata::MetaView;
@@ -39,8 +40,9 @@ pub fn run_to_change(workflow_id: &str, run_id: &str, limits: &Limits) -> Result
 pub fn workflow_id(workflow_id: &str, limits: &Limits) -> Result<()> {
     validate::required(workflow_id, "WorkflowId", limits).map_err(reply::invalid_argument)?;
     match EntityKind::of(workflow_id) {
-        // Workflow RPCs may address a schedule by its entity id. The state machine rejects an attempt to start a
-        // workflow with such an id.
+        // Schedules, standalone activities and Nexus operations are stored under their id with a reserved prefix. A
+        // client may pass a schedule's prefixed id to any workflow RPC. The state machine then finds no run, or rejects
+        // the attempt to start a workflow with that id.
         EntityKind::Workflow | EntityKind::Schedule => Ok(()),
         EntityKind::Activity | EntityKind::NexusOperation => Err(reply::invalid_argument(
             "WorkflowId begins with a prefix that is reserved by the server.",
@@ -64,7 +66,7 @@ pub fn identity(identity: &str, limits: &Limits) -> Result<()> {
 
 /// Validates the task queue of a poll or describe request, and returns it with its kind filled in.
 pub fn task_queue(queue: Option<&TaskQueue>, limits: &Limits) -> Result<TaskQueue> {
-    let queue = validate::task_queue(queue, "", limits).map_err(reply::invalid_argument)?;
+    let queue = validate::task_queue(queue, validate::NO_DEFAULT_NAME, limits).map_err(reply::invalid_argument)?;
     if queue.kind() == TaskQueueKind::Sticky || queue.normal_name.is_empty() {
         return Ok(queue);
     }
@@ -75,7 +77,8 @@ pub fn task_queue(queue: Option<&TaskQueue>, limits: &Limits) -> Result<TaskQueu
 
 /// Rejects starting a workflow on the server's internal task queue.
 pub fn start_task_queue(queue: Option<&TaskQueue>) -> Result<()> {
-    validate::internal_queue_access(queue.map_or("", |queue| &queue.name), "").map_err(reply::invalid_argument)
+    validate::internal_queue_access(queue.map_or("", |queue| &queue.name), validate::NO_PARENT_QUEUE)
+        .map_err(reply::invalid_argument)
 }
 
 /// Validates a worker's versioning fields. `build` is its build id and whether it uses versioning.
@@ -87,8 +90,9 @@ pub fn versioning(
 ) -> Result<()> {
     let (build_id, uses_versioning) = build.unwrap_or_default();
     let invalid = |text: &str| Err(reply::invalid_argument(text));
-    let is_sticky = queue.is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky && queue.normal_name.is_empty());
-    if is_sticky && (uses_versioning || deployment.is_some()) {
+    let lacks_normal_name =
+        queue.is_some_and(|queue| queue.kind() == TaskQueueKind::Sticky && queue.normal_name.is_empty());
+    if lacks_normal_name && (uses_versioning || deployment.is_some()) {
         return invalid(
             "NormalName must be set on sticky queue when UseVersioning is true or DeploymentOptions are set.",
         );

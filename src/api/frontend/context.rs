@@ -3,6 +3,10 @@
 //! # Contract
 //! A call counts against the rate limits once, when its namespace is known, and only if it is admitted. A call that is
 //! rejected by one limit consumes nothing from the others.
+//!
+//! A *memory tenant* is a group of calls that share one part of the memory budget, usually the calls of one namespace.
+//! *Tokens* here are those of the rate limiters' token buckets. A node *drains* when it shuts down: it ends all waiting
+//! calls.
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
@@ -29,7 +33,7 @@ use super::waits::{WaitLimiter, WaitPermit};
 use super::{Backends, Call, Result, errors};
 use crate::auth::Caller;
 
-/// The memory tenant of all anonymous calls of open RPCs. No namespace has this id.
+/// The memory tenant of all anonymous calls of open RPCs, which need no credentials. No namespace has this id.
 pub(crate) const GUESTS: &str = "guests";
 /// The memory tenant of the cluster admins' calls that have [`Quota::Operator`].
 const OPERATORS: &str = "operators";
@@ -152,7 +156,8 @@ impl Frontend {
             memory::assign(OPERATORS, None)?;
         }
         call.reserve_response()?;
-        // A tenant is limited like a namespace of its own, so that it cannot use up the node's limit.
+        // An operator's call has no rate limit. A tenant is limited as if it were a namespace, so that it cannot use up
+        // the node's limit.
         if is_operator {
             Ok(())
         } else {
@@ -259,6 +264,7 @@ impl Frontend {
         // This start may be rejected below, so refund its rate limit tokens for other calls to use. The tokens are
         // taken again if the start is admitted.
         self.refund();
+        // The time that one yield takes shows how long tasks currently wait for a thread.
         let yielded = Instant::now();
         tokio::task::yield_now().await;
         let is_saturated = yielded.elapsed() > SCHEDULING_DELAY_MAX;

@@ -1,4 +1,5 @@
-//! Decodes protobuf requests and encodes responses within the memory budget.
+//! Decodes protobuf requests and encodes responses within the memory budget. The RPC table wraps each handler in
+//! [`handle`].
 
 use bristlecone_base::memory::{self, shape};
 use bristlecone_proto::reply::invalid_argument;
@@ -10,7 +11,7 @@ use futures::future::BoxFuture;
 
 use super::Result;
 
-/// Memory that a call uses besides its handler and request: its stream, its task and a parked poll's registration.
+/// Memory that a call uses besides its handler and request: its stream, its task and a waiting poll's registration.
 const CALL_BYTES: usize = 8 << 10;
 /// Minimum charge for a response, which covers its stream and its headers.
 const RESPONSE_BUFFER_BYTES: usize = 8 << 10;

@@ -1,15 +1,15 @@
-//! Prevents stale metadata from causing a non-retryable error.
+//! Prevents stale metadata from causing a non-retryable error. `admission.rs` uses it before each handler, and after a
+//! handler has failed.
 //!
 //! # Contract
-//! Each node reads namespaces from its own replica of the meta group, which may lag. A *read barrier* confirms with a
-//! quorum that the replica is current. RPCs that return or change metadata, or parse a query with it, pass a barrier
-//! first. All others use the local copy, and pass the barrier only before reporting that a namespace is missing or in
-//! the wrong state. A rejection that cannot be confirmed, or that turns out to be outdated, becomes `UNAVAILABLE`,
-//! which clients retry.
+//! Each node reads namespaces from its own replica of the meta group, which may lag. RPCs that return or change
+//! metadata, or parse a query with it, pass a barrier first. All others use the local copy, and pass the barrier only
+//! before reporting that a namespace is missing or in the wrong state. A rejection that cannot be confirmed, or that
+//! turns out to be outdated, becomes `UNAVAILABLE`, which clients retry.
 //!
 //! A barrier is a round trip to a quorum, so a call must pass its rate limit before it starts one. Some calls are not
 //! covered by any rate limit, such as those for unknown namespaces. These calls share a barrier every
-//! [`BARRIER_PAUSE`], and their memory is charged as if they all belonged to one tenant.
+//! [`BARRIER_PAUSE`], and together get only one tenant's share of the memory budget.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Reads a run's history page by page.
+//! Reads a run's history page by page, for `GetWorkflowExecutionHistory` and its reverse form. In this file, a *batch*
+//! is an event batch: the events that are stored together in one row.
 //!
 //! # Contract
 //! | Request | Run state | Response |
@@ -45,9 +46,10 @@ use tokio::time::Instant;
 
 use super::{Call, Frontend, Result, errors};
 
-/// Maximum number of events per page. A page always has at least one whole batch, even if that is larger.
+/// Maximum number of events per page. A page always has at least one whole event batch, even if that is larger.
 const PAGE_EVENTS_MAX: u32 = 256;
-/// The same for a page that is filled by size. It bounds the memory that a client needs to decode the page.
+/// Maximum number of events in a page that is filled by size. It bounds the memory that a client needs to decode the
+/// page.
 const SIZED_PAGE_EVENTS_MAX: u32 = 16_384;
 /// Temporal's default limit for the events of a history.
 const LONG_HISTORY_EVENTS: i64 = 51_200;
@@ -206,7 +208,7 @@ impl HistoryRead {
 
     /// Reads a page, oldest event first.
     pub async fn forward(self, source: &impl HistorySource, call: &Call, tokens: &Tokens) -> Result<HistoryResponse> {
-        // A browser cannot decode raw batches.
+        // The console never gets raw event batches, because a browser cannot decode them.
         let raw = self.raw && !call.is_console();
         let mut serialization_context = None;
         let page = match self.filter {
@@ -327,7 +329,7 @@ impl HistoryRead {
                     paging: Some(paging),
                     ..head_of(&token)
                 };
-                // If this fails, the task only keeps its earlier deadline.
+                // Restart the timeout of the worker's task. If this fails, the task only keeps its earlier deadline.
                 drop(source.end(&self.entity, head, None, call.work_deadline()).await);
             }
             return Ok(Page {
@@ -384,6 +386,7 @@ impl HistoryRead {
                 .run_id;
             call.progress.note_run(&execution.run_id);
         }
+        // No history grows past `i64::MAX`, so this wait ends only when the run closes or the time is up.
         let end = if self.wait || self.token.is_none() {
             source
                 .end(&self.entity, head, Some(i64::MAX), call.wait_until(self.wait_max))
@@ -490,14 +493,16 @@ impl HistorySource for Frontend {
     }
 }
 
-/// Recognizes a [`Frontend::first_page_token`]. No run's history ends before its first event.
+/// Returns whether this is a [`Frontend::first_page_token`]. Its `end_event_id` is 1, which no other token can have,
+/// because every history has at least one event.
 pub(super) fn is_first_page(token: &HistoryPageToken) -> bool {
     token.end_event_id == 1
 }
 
 fn open(entity: &EntityId, run_id: &str, token: &[u8], tokens: &Tokens) -> Result<HistoryPageToken> {
     let token: HistoryPageToken = tokens.open(token).map_err(|BadToken| errors::bad_history_token())?;
-    // The node that made a token for the first page may have known neither id.
+    // The node that made a token for the first page may have known neither the namespace id nor the run id, so an empty
+    // id in such a token matches any id.
     let differs = |id: &str, expected: &str| id != expected && !(id.is_empty() && is_first_page(&token));
     if differs(&token.namespace_id, &entity.namespace_id) || token.workflow_id != entity.encoded_id {
         return Err(errors::bad_history_token());

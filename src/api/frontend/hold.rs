@@ -34,7 +34,8 @@ pub(super) async fn check(frontend: &Frontend, while_held: WhileHeld, call: &Cal
     if while_held == WhileHeld::Waits && frontend.meta().hold() == Some(HoldKind::Operator) {
         return Ok(());
     }
-    // A replaced cluster gives that reason even if its metadata has no quorum.
+    // Confirm the hold with a read barrier. If another cluster has replaced this one, ignore a failed barrier, so that
+    // the caller learns of the replacement even if the meta group has no quorum.
     frontend
         .metadata()
         .catch_up()

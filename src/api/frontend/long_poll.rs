@@ -1,4 +1,5 @@
-//! Hides transient failures from the callers of long polls.
+//! Hides transient failures from the callers of long polls. The RPC table wraps the handler of each RPC that may wait
+//! in [`serve`]. An *unconfirmed* API key is one that this node cannot check for revocation, because it has no quorum.
 //!
 //! # Contract
 //! An SDK passes the error of a long poll to the application, but repeats a poll that has nothing to report for as long
@@ -32,13 +33,14 @@ use super::{Call, Frontend, Result, errors};
 const RETRY: RetryPolicy = RetryPolicy::exponential("long_poll", Duration::from_millis(50), Duration::from_millis(500));
 /// How long a handler may run past the end of the wait, to read what it reports.
 const OVERRUN_MAX: Duration = Duration::from_secs(10);
-/// How long it needs for that at least.
+/// The least time that a handler needs to read what it reports.
 const OVERRUN_MIN: Duration = Duration::from_secs(1);
-/// A call that is older than this has too little of its SDK's time for retries left to be rejected by a limit.
+/// A call that is older than this is not rejected by a limit, because its SDK would have too little time left to retry
+/// it.
 const NEW_CALL_AGE_MAX: Duration = Duration::from_secs(5);
 /// How long a call with an unconfirmed API key waits. The caller's next call is authenticated again.
 const UNCONFIRMED_WAIT: Duration = Duration::from_secs(2);
-/// The memory tenant of those calls. No namespace has this id.
+/// The memory of all calls with an unconfirmed API key is charged under this id. No namespace has it.
 const UNCONFIRMED: &str = "unconfirmed";
 
 /// The request of an RPC that may wait. Its handler must be idempotent.
@@ -116,7 +118,7 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
     handler: impl Fn(Frontend, Call, Q) -> F,
 ) -> Result<Q::Response> {
     let wait = match request.begin(&frontend, &call) {
-        // The console shows an outage to its user, and keeps polling by itself.
+        // Do not hide failures from the console, which shows an outage to its user, and keeps polling by itself.
         Some(_) if call.is_console() || planted!(WaiterGetsError) => None,
         wait => wait,
     };
@@ -161,13 +163,14 @@ pub(super) async fn serve<Q: LongPollRequest, F: Future<Output = Result<Q::Respo
             request.pin(&found);
         }
         match rejection.code {
-            // A rejection with details is the entity's own.
+            // Retry a transient failure. A rejection with details comes from the entity itself, and is final.
             _ if is_unavailable(&rejection) && rejection.detail.is_none() => {}
             code::RESOURCE_EXHAUSTED if has_waited => break rejection,
             _ => return Err(rejection),
         }
 
-        // Without a pending response, the error is put off for as long as possible.
+        // Stop retrying when the wait is nearly over, if there is a pending response to return. Without one, keep
+        // retrying until the call's deadline, to put off the error for as long as possible.
         let is_late = |end: Instant| Instant::now() + retries.longest_next_pause() >= end;
         let can_end = || request.clone().pending(&frontend, call.progress.found()).is_some();
         let should_end = is_late(until) || frontend.health().has_requested_reconnects_since(call.started);

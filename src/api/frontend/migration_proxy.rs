@@ -1,4 +1,6 @@
 //! The migration proxy: serves the calls of a namespace that is moving between Temporal and this cluster.
+//! `admission.rs` passes such calls to [`serve`]. For its last step, the namespace is *sealed*: the shards accept no
+//! more dirty markers.
 //!
 //! # Contract
 //! The migration's phase decides whether a call runs here, is forwarded to Temporal, or waits for another phase; see
@@ -57,7 +59,7 @@ enum Route {
     Refuse(Rejection),
 }
 
-/// A call that has been admitted to a moving namespace.
+/// One call that has been admitted to a moving namespace, while it is being forwarded or queued.
 struct Passage {
     frontend: Frontend,
     rpc: &'static Rpc,
@@ -174,7 +176,8 @@ impl Passage {
         let kind = self.kind;
         let may_wait = self.rpc.may_wait();
         let mut ended = pin!(self.ended(waiter));
-        // Stale metadata must not cause a final rejection.
+        // Whether a read barrier has confirmed the metadata. A refusal waits for one, because stale metadata must not
+        // cause a final rejection.
         let mut is_current = false;
         let mut was_forwarded = false;
         let mut retries = RETRY.begin();
@@ -207,7 +210,7 @@ impl Passage {
                         () = self.wait_while(|namespace| self.route(namespace) == Route::Queue) => {}
                         outcome = &mut ended => return outcome,
                     }
-                    // `ended` checks the credentials only every few seconds.
+                    // Check the credentials now, because `ended` checks them only every few seconds.
                     if let Some(caller) = waiter {
                         Box::pin(caller.confirm_now()).await?;
                     }
@@ -302,7 +305,8 @@ impl Passage {
     }
 
     fn route(&self, namespace: &record::Namespace) -> Route {
-        // A cutover keeps a schedule's missed times and its jitter in the notes.
+        // While a cutover has paused the schedules, it keeps each schedule's missed times and jitter in the schedule's
+        // notes. A call that would replace the notes must therefore wait.
         let has_paused_schedules = namespace
             .migration
             .as_ref()
@@ -318,7 +322,8 @@ fn route(namespace: &record::Namespace, kind: WhileMoving, may_wait: bool, call:
     let phase = namespace.migration_phase();
     let name = &namespace.name;
     let is_paused = match kind {
-        // It could see a write whose dirty marker the seal has refused.
+        // A read waits while the namespace is sealed. Temporal could show it a write whose dirty marker was refused,
+        // and which the cutover will therefore not copy.
         WhileMoving::Read => phase == Phase::Sealed,
         WhileMoving::ActivityPoll => phase.pauses_activities(),
         WhileMoving::Poll => phase.pauses_polls(),
@@ -364,7 +369,8 @@ fn route(namespace: &record::Namespace, kind: WhileMoving, may_wait: bool, call:
     }
 }
 
-/// Prepares a wait that has a pending response. The others are forwarded with their whole deadline.
+/// Prepares a long poll for forwarding, if its RPC has a response that makes the caller ask again. Returns `None` for
+/// other calls, which are forwarded with their whole deadline.
 fn prepare(frontend: &Frontend, rpc: &Rpc, call: &mut Call, request: &[u8]) -> Option<Prepared> {
     let prepare = match rpc.name {
         layout::HISTORY => long_poll::prepare::<api::GetWorkflowExecutionHistoryRequest>,

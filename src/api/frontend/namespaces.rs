@@ -1,4 +1,5 @@
-//! Resolves the namespace of a request, admits the call to it, and describes namespaces to clients.
+//! Resolves the namespace of a request, admits the call to it, and describes namespaces to clients. Handlers call this
+//! first. To *admit* a call is to count it against the namespace's rate limit and memory share.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,8 +30,8 @@ const OPEN: [NamespaceState; 1] = [NamespaceState::Registered];
 /// States in which all other operations are allowed.
 const USABLE: [NamespaceState; 2] = [NamespaceState::Registered, NamespaceState::Deprecated];
 
-/// Copies a namespace's record in order to change it. The call is charged for the copy, which waits for its turn in the
-/// metadata group.
+/// Copies a namespace's record in order to change it. The call is charged for the memory of the copy, because the copy
+/// may wait in the meta group's queue.
 ///
 /// # Errors
 /// `RESOURCE_EXHAUSTED` if the caller's memory share is used up.
@@ -95,7 +96,8 @@ impl Frontend {
         self.admitted(self.find_namespace_by_id(id)?)
     }
 
-    /// Resolves the namespace of an operator's request, which must set exactly one of the two. It may be in any state.
+    /// Resolves the namespace of an operator's request, which must set exactly one of `name` and `id`. The namespace
+    /// may be in any state.
     pub(super) fn namespace_by_name_or_id(&self, name: &str, id: &str) -> Result<Arc<NamespaceEntry>> {
         match (name, id) {
             ("", "") => Err(errors::namespace_not_set()),
@@ -164,8 +166,8 @@ impl Frontend {
         Ok(entity_id(&namespace.record, &execution.workflow_id))
     }
 
-    /// Adds entries to a namespace's data. Those that set the retention of an outcome are validated, and an empty
-    /// value removes one.
+    /// Adds entries to a namespace's data. An entry that sets the retention for one outcome (the status with which a
+    /// run closed) is validated, and is removed if its value is empty.
     pub(super) fn add_data(&self, namespace: &mut record::Namespace, data: BTreeMap<String, String>) -> Result<()> {
         for (key, value) in data {
             if key.starts_with(retention::KEY_PREFIX) {
@@ -264,7 +266,7 @@ fn check_outcome_retention(key: &str, value: &str, settings: &Settings) -> Resul
         })
 }
 
-/// Rejects any cluster other than this one, because namespaces are not replicated. Both arguments may be empty.
+/// Rejects the name of any other cluster, because namespaces are not replicated. Both arguments may be empty.
 pub(super) fn check_clusters(active: &str, clusters: &[ClusterReplicationConfig]) -> Result<()> {
     let names = clusters.iter().map(|cluster| cluster.cluster_name.as_str());
     let elsewhere = Some(active)

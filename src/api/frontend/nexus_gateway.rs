@@ -1,4 +1,6 @@
-//! Admits and handles the requests of the Nexus HTTP routes, independently of their encoding.
+//! Admits and handles the requests of the Nexus HTTP routes, independently of their encoding. `http/nexus.rs` calls it.
+//! `HandlerError::exposing` passes a rejection's message on to the caller, and `HandlerError::concealing` replaces it
+//! with a generic one.
 //!
 //! # Contract
 //! A request takes the same steps as an RPC (see `admission.rs`), in three calls:
@@ -36,7 +38,7 @@ use super::waits::WaitPermit;
 use super::{Call, Frontend, Result, check, errors, hold};
 use crate::auth::{Caller, Origin, Refusal};
 
-/// Stands in for the timeout of a caller that states none. The task's own time limit ends the wait earlier.
+/// The timeout for a caller that states none. The Nexus task's own time limit ends the wait earlier.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(120);
 
 /// The result of a step of a Nexus request.
@@ -74,7 +76,7 @@ pub(crate) struct Admitted {
 }
 
 impl NexusRoute {
-    /// Returns its row of the table.
+    /// Returns the route's row in `rpcs/table/routes.rs`.
     pub fn row(&self) -> &'static Route {
         match self {
             Self::Queue { .. } => &routes::NEXUS_BY_QUEUE,
@@ -130,7 +132,7 @@ impl NexusCall {
     /// Checks the credentials again, once the body has arrived.
     ///
     /// # Errors
-    /// They are no longer valid.
+    /// The credentials are no longer valid.
     pub async fn confirm(&self) -> NexusResult<()> {
         let Some(caller) = &self.caller else { return Ok(()) };
         caller.confirm().await.map_err(|refusal| denial(&refusal.into()))
@@ -253,7 +255,8 @@ impl NexusCall {
         let (Some(spec), Some(EndpointTarget::Worker(worker))) = (spec, target) else {
             return Err(bad_request("invalid endpoint target"));
         };
-        // The endpoint's owner may still point it to another namespace, so callers should keep trying.
+        // If the target namespace does not exist, make the error retryable, because the endpoint's owner may still
+        // point the endpoint to another namespace.
         let namespace = self
             .namespace_by_id(&worker.namespace, "invalid endpoint target".into())
             .await
@@ -294,7 +297,8 @@ impl NexusCall {
         })
     }
 
-    /// Finds an endpoint. A miss is final for the caller, so it is confirmed against current metadata.
+    /// Finds an endpoint. The caller does not retry "not found", so that result is first confirmed against current
+    /// metadata.
     async fn endpoint(&self, id: &str) -> NexusResult<Arc<Endpoint>> {
         let look_up = || self.frontend.meta().endpoints().get(id).cloned();
         if let Some(endpoint) = look_up() {
@@ -315,6 +319,7 @@ impl NexusCall {
             ..Target::default()
         })
         .await?;
+        // There is no namespace name to compare with the id, so the name is empty.
         match self.frontend.token_namespace(id, "") {
             Ok(namespace) => Ok(namespace),
             Err(rejection) => Err(self.namespace_error(rejection, missing).await),
@@ -326,7 +331,8 @@ impl NexusCall {
         match rejection.code {
             code::NOT_FOUND => HandlerError::new(ErrorType::NotFound, missing),
             code::RESOURCE_EXHAUSTED => HandlerError::exposing(&rejection),
-            // The namespace may be restored or undeleted, and an operation's result must not be lost by then.
+            // A deleted namespace may yet be restored or undeleted. Return a retryable error, so that an operation's
+            // result is not lost in the meantime.
             _ if freshness::detail::<NamespaceInvalidStateFailure>(&rejection).is_some_and(|failure| {
                 matches!(failure.state(), NamespaceState::SoftDeleted | NamespaceState::Deleted)
             }) =>

@@ -1,4 +1,5 @@
-//! Metrics, deadline enforcement and panic recovery for calls.
+//! Metrics, deadline enforcement and panic recovery for calls. Admission and the Nexus routes run each call inside
+//! [`Meter::observe`].
 //!
 //! # Contract
 //! Every call is counted once. Its `namespace` label is `_unknown_` unless the call was authorized and its namespace
@@ -63,7 +64,7 @@ pub(crate) struct Meter {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Attribution(Option<(Service, Arc<OnceLock<Option<Counted>>>)>);
 
-/// A call that has been counted, and is pending.
+/// A call that has been counted as a request, and has not ended yet.
 #[derive(Debug)]
 struct Counted {
     namespace: Arc<Namespace>,
@@ -97,6 +98,7 @@ impl Meter {
     /// Runs `work` until the call's deadline and turns a panic into `INTERNAL`. Records the call even if the caller
     /// disconnects and this future is dropped.
     pub async fn observe<R: Outcome>(&self, call: &Call, work: impl Future<Output = R>) -> R {
+        // The call counts as canceled, unless `end_with` below replaces that outcome.
         let mut ending = Ending {
             meter: self,
             call,
@@ -161,7 +163,7 @@ impl Attribution {
         self.counted().is_some()
     }
 
-    /// Counts the call as an action.
+    /// Counts the call as an *action*, Temporal's unit of usage; see `actions.rs`.
     pub fn count_action(&self, action_type: &'static str) {
         if let Some(Counted {
             namespace, operation, ..

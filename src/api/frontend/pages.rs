@@ -1,4 +1,5 @@
-//! Pagination for lists of metadata, which are sorted by name or id.
+//! Pagination for the handlers that list metadata, such as namespaces, Nexus endpoints and worker deployments. These
+//! lists are sorted by name or id, and a page token holds the last one.
 
 use bristlecone_base::token::NamePageToken;
 use bristlecone_engine::visibility::rows_in_page;

@@ -1,4 +1,5 @@
-//! Shared code for polls of workflow, activity and Nexus tasks.
+//! Shared code for the handlers that poll for workflow, activity and Nexus tasks: validates a poll, and builds the
+//! `Poll` that goes to the queue's broker.
 
 use std::sync::Arc;
 
@@ -39,7 +40,8 @@ impl PollFields {
     }
 }
 
-/// A validated poll that may start waiting. The routing layer assigns its ids.
+/// A validated poll that may start waiting. Its `poll_id` and `request_id` are still 0 and empty, and the routing layer
+/// assigns them.
 pub(super) struct AcceptedPoll {
     pub namespace: Arc<NamespaceEntry>,
     pub poll: Poll,
@@ -71,8 +73,9 @@ impl Frontend {
         let latest = call.poll_until()?;
         let queue = check::task_queue(polled.queue.as_ref(), limits)?;
         if self.confinement().is_some() {
-            // A client could otherwise pose as the server's own worker, and falsify the results of batch jobs.
-            validate::internal_queue_access(&queue.name, "").map_err(reply::invalid_argument)?;
+            // While authorization is on, clients may not poll the internal task queue. A client could otherwise pose as
+            // the server's own worker, and falsify the results of batch jobs.
+            validate::internal_queue_access(&queue.name, validate::NO_PARENT_QUEUE).map_err(reply::invalid_argument)?;
         }
         check::identity(&polled.identity, limits)?;
         let longest = self

@@ -1,4 +1,5 @@
-//! Request rate limits for the node and for each namespace. Less urgent calls are rejected first.
+//! Request rate limits for the node and for each namespace. Less urgent calls are rejected first. `context.rs` applies
+//! them when it admits a call.
 //!
 //! # Contract
 //! | Setting | Limits |
@@ -51,8 +52,8 @@ pub(super) enum Quota {
     Metadata,
     /// The additional limit on describing deployments.
     DeploymentRead,
-    /// The tenant's and the node's limits, at the most urgent level. They do not apply to the cluster's admin, nor
-    /// while authorization is off, so that an operator can act on an overloaded node.
+    /// The limits of the calling tenant and of the node, at the most urgent level. They apply neither to the cluster's
+    /// admin nor while authorization is off, so that an operator can act on an overloaded node.
     Operator,
     /// No limit. The call is cheap, or has a limit of its own.
     Exempt,
@@ -138,6 +139,7 @@ impl Rates {
         settings: &FrontendSettings,
         nodes: impl Fn() -> usize,
     ) -> Result<Tokens> {
+        // The node has no separate limits for visibility and metadata calls, so it counts them at priority level 1.
         let (rate, burst, node_quota) = match quota {
             Quota::Execution(_) | Quota::DeploymentRead | Quota::Operator | Quota::Exempt => {
                 (settings.namespace_rps, settings.namespace_burst, quota)

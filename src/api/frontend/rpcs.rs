@@ -97,7 +97,7 @@ impl Rpc {
         matches!(&self.action, Action::Handle(policy, _) if policy.quota == Quota::Operator)
     }
 
-    /// Returns the maximum size of a request in bytes, or `None` if that of Temporal's API applies.
+    /// Returns the maximum size of a request in bytes, or `None` if the usual limit for Temporal's API applies.
     pub(crate) fn request_bytes_max(&self) -> Option<usize> {
         self.request_bytes_max
             .or(self.is_admin().then_some(SMALL_REQUEST_BYTES_MAX))
@@ -132,7 +132,7 @@ impl Rpc {
 /// phases in which it waits, and how its response is confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WhileMoving {
-    /// Is always served here.
+    /// The call is always served here, and never forwarded.
     Local,
     Read,
     /// Reads a further page, with a token that only Temporal understands. This depends on the request, so no row of the
@@ -210,7 +210,7 @@ pub(super) type EncodedHandler = fn(AdmittedCall, Bytes) -> EncodedResponse;
 pub(super) struct Policy {
     /// The rate limit that calls count against.
     pub quota: Quota,
-    /// How early calls are shed when memory is short.
+    /// How early calls are rejected when memory is short.
     pub priority: Priority,
     pub response: ResponseCost,
     pub metadata: MetadataAccess,
@@ -242,7 +242,8 @@ pub(super) enum LongPoll {
     Task,
 }
 
-/// The part of [`RpcRequest`] that can be a trait object.
+/// What admission needs to know about a request's namespace. It is separate from [`RpcRequest`], so that it can be a
+/// trait object.
 pub trait Targeted: Any + Sync {
     /// Returns the request's namespace field, which may be empty, or `None` if the RPC concerns the whole cluster.
     fn target_namespace(&self) -> Option<&str>;

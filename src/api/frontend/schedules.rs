@@ -1,4 +1,5 @@
-//! Shared code for the schedule RPCs.
+//! Shared code for the handlers of the schedule RPCs: addressing, queries and list entries. Visibility stores each
+//! schedule as a hidden execution, so a list of schedules is a query on executions.
 
 use std::sync::Arc;
 
@@ -45,8 +46,8 @@ impl Frontend {
         }
     }
 
-    /// Like [`Self::schedule`], but accepts the empty id, so that such a schedule can be deleted. A
-    /// cluster that was created below the baseline feature level may have one.
+    /// Like [`Self::schedule`], but accepts the empty id, so that a schedule with that id can be deleted. A cluster
+    /// that was created by an early version, below the baseline feature level, may have one.
     pub(super) fn schedule_of_any_id(
         &self,
         namespace: &str,
@@ -80,7 +81,7 @@ pub(super) fn annotate_types(schedule: Option<&mut Schedule>, namespace: &record
 
 /// Translates a query on schedules into a visibility query on executions.
 pub(super) fn query(query: &str) -> Result<String> {
-    // The workflow type is indexed, so the search skips other executions.
+    // The workflow type is indexed, so naming it lets the search skip all other executions.
     let schedules = format!("WorkflowType = '{WORKFLOW_TYPE}' AND TemporalNamespaceDivision = '{NAMESPACE_DIVISION}'");
     if query.trim().is_empty() {
         return Ok(schedules);

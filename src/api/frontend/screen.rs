@@ -1,4 +1,5 @@
-//! Finds the fields of a request that the server does not act on, so that none is dropped silently.
+//! Finds the fields of a request that the server does not act on, so that none is dropped silently. `admission.rs`
+//! calls it for every request. A field is *honored* if it takes effect.
 //!
 //! # Contract
 //! `screen/fields.txt` has a decision for every field of every request. [`Findings`] collects the fields that are not
@@ -6,8 +7,8 @@
 //! either rejects the call, or counts and logs those fields.
 //!
 //! A field is *unknown* if it is not in the protobuf descriptors that this server was built with. Current SDKs often
-//! send such fields to older servers, so they are rejected only in the calls that the table marks as `strict`: those
-//! that change configuration. The same goes for the admin calls that change something.
+//! send such fields to older servers, so they are rejected only in the calls that `fields.txt` marks as `strict`, which
+//! change configuration, and in the admin calls that change something.
 
 mod table;
 

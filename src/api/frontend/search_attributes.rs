@@ -63,6 +63,7 @@ pub fn by_field(attributes: &BTreeMap<String, i32>) -> BTreeMap<String, String> 
 
 /// Returns every field that a namespace can use, with its type.
 pub fn fields() -> impl Iterator<Item = (String, i32)> {
+    // 1 to 7 are the numbers of all attribute types except `Unspecified`.
     let kinds = (1..=7).filter_map(|kind| Kind::try_from(kind).ok());
     kinds.flat_map(|kind| (1..=max_of_type(kind)).map(move |number| (field(kind, number), kind.into())))
 }

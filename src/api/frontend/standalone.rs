@@ -1,9 +1,10 @@
-//! Long polls and queries for standalone activities and standalone Nexus operations.
+//! Long polls and queries for standalone activities and standalone Nexus operations. Their handlers share this code.
 //!
 //! # Contract
 //! A long poll waits for at most the `longPollTimeout` of its kind, and ends `longPollBuffer` before the caller's
 //! deadline. The response is then empty, and the caller polls again. The token in a description holds the run id and
-//! the run's transition count. A call with that token returns once the count is higher.
+//! the run's transition count. A call with that token returns once the count is higher. These runs have no history, so
+//! the waits reuse those for a history, with the transition count in place of the next event id.
 
 use std::time::Duration;
 
@@ -88,7 +89,8 @@ impl Frontend {
     pub(super) async fn await_newer(&self, entity: &EntityId, run_id: &str, known: i64, call: &Call) -> Result<bool> {
         let end = self.await_change(entity, run_id, known, call).await?;
         let is_newer = end.next_event_id > known;
-        // A closed run no longer changes, and an immediate response would make the caller spin.
+        // A closed run no longer changes, so the wait above returned immediately. Sleep until the long poll expires,
+        // because an immediate response would make the caller poll in a tight loop.
         if !is_newer && !end.running {
             self.unless_draining(tokio::time::sleep_until(self.standalone_wait_until(
                 &entity.namespace,

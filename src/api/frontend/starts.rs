@@ -118,7 +118,8 @@ impl Load {
         if measured < MEASURED_MIN {
             return Duration::ZERO;
         }
-        // Starts complete in batches, so assume that another batch is about to finish.
+        // Starts complete in batches, so count one more batch of `STARTS_GUARANTEED` as served, on the assumption that
+        // it is about to finish.
         measured * self.in_flight / measurement.served.saturating_add(STARTS_GUARANTEED)
     }
 }

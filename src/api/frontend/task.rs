@@ -1,4 +1,6 @@
-//! Resolves a worker's task token, or an activity's ids, to the entity that owns the task.
+//! Resolves a worker's task token, or an activity's ids, to the entity that owns the task. The handlers for a worker's
+//! responses and heartbeats call it. An *imported* task is one that Temporal started before the namespace was migrated
+//! here, so its worker has Temporal's unsigned token.
 
 use bristlecone_base::token::{BadToken, Token};
 use bristlecone_engine::metadata::token_keys;
@@ -44,7 +46,8 @@ impl Frontend {
     fn open_or_convert<T: Token>(&self, token: &[u8], name: &str, convert: fn(TaskToken) -> Option<T>) -> Result<T> {
         self.open_task(token, name)
             .or_else(|rejection| match self.imported_task(token).and_then(convert) {
-                // Authorization goes by the name, because it trusts only signed tokens.
+                // While authorization is on, a request with an unsigned token must name its namespace. Authorization
+                // trusts the namespace id only in a signed token, and otherwise uses the name.
                 Some(_) if name.is_empty() && self.confinement().is_some() => Err(errors::namespace_not_set()),
                 converted => converted.ok_or(rejection),
             })
@@ -57,7 +60,8 @@ impl Frontend {
             .filter(|task| !task.run_id.is_empty() && check::run_id(&task.run_id).is_ok())
     }
 
-    /// Temporal's tokens expire with the key that signed ours at the cutover, so a rotation ends all earlier tokens.
+    /// Returns whether Temporal's tokens are still accepted in a migrated namespace. They expire together with the key
+    /// that signed our own tokens at the cutover, so a key rotation invalidates the earlier tokens of both servers.
     fn accepts_unsigned_tokens(&self, namespace_id: &str) -> bool {
         let meta = self.meta();
         let migration = meta
@@ -76,7 +80,7 @@ impl Frontend {
 
     /// Returns the error for a token that is not a valid `T`. A valid token for another kind of task gives `NOT_FOUND`,
     /// as in Temporal. This case does occur: when the replay for a query fails, the Go SDK sends the query task's token
-    /// to `RespondWorkflowTaskFailed`. So does a token from before a restore or a migration.
+    /// to `RespondWorkflowTaskFailed`. A token from before a restore or a migration gives `NOT_FOUND` too.
     fn wrong_token<T: Token>(&self, token: &[u8]) -> Rejection {
         let is_task_token =
             self.is_own_task_token(token) || tokens::namespace_id(token).is_some_and(|id| self.has_migrated(id));

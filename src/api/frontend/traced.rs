@@ -1,4 +1,5 @@
-//! The server span of a call, and the span of the task that a poll returns.
+//! Creates the OpenTelemetry spans of the frontend: the server span of a call, and the span of the task that a poll
+//! returns. `admission.rs` reports each stage of a call here.
 //!
 //! # Contract
 //! A call is sampled once its request is decoded, because the SDKs' interceptors put their context into the request
@@ -172,8 +173,9 @@ impl<'a> Task<'a> {
         })
     }
 
-    /// Completes the poll's span, and adds one for the task's wait. That span belongs to the trace that caused the
-    /// task, where it explains the gap before the worker's span. If there is no such trace, it belongs to the poll's.
+    /// Completes the poll's span, and adds a span for the time that the task waited. The new span belongs to the trace
+    /// that caused the task, where it explains the gap before the worker's span. If there is no such trace, it belongs
+    /// to the poll's trace.
     fn record(self, tracer: &Tracer, poll: Option<&Span>) {
         if let Some(poll) = poll {
             poll.set_kept(true);
@@ -264,7 +266,8 @@ fn start_header(task: &PollWorkflowTaskQueueResponse) -> Option<&Header> {
     }
 }
 
-/// Returns the time since a task was scheduled. Its shard's time may be ahead of this node's, as with time skipping.
+/// Returns the time since a task was scheduled. The shard's time may be ahead of this node's, as with time skipping, so
+/// the task's start time is used as the present if it is later.
 fn waited(scheduled: Option<Timestamp>, started: Option<Timestamp>, frontend: &Frontend) -> Option<Duration> {
     let now = frontend.wall().max(started.as_ref().map_or(0, nanos));
     Some(Duration::from_nanos(

@@ -115,8 +115,9 @@ impl Frontend {
         send(request).await
     }
 
-    /// Reads the run and the stage of a slow update until it is accepted, for the call's pending response. `start` is
-    /// the [`StartedRuns::key`] of an update-with-start.
+    /// Reads the run and the stage of a slow update until it is accepted. If the call's wait is interrupted,
+    /// `long_poll.rs` uses them for the response that makes the caller ask again. `start` is the [`StartedRuns::key`]
+    /// of an update-with-start.
     pub(super) async fn watch_update(
         &self,
         call: &Call,

@@ -1,4 +1,5 @@
-//! The version that this server reports, and the client versions that it accepts.
+//! The version that this server reports, and the client versions that it accepts. `admission.rs` checks the versions of
+//! each call.
 //!
 //! # Contract
 //! Clients enable features based on the reported version, so the server reports the version of Temporal whose behavior

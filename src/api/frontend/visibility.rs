@@ -1,4 +1,5 @@
-//! Lists and counts executions through the visibility index.
+//! Lists and counts executions through the visibility index. The handlers of all list and count RPCs for executions,
+//! schedules and batch jobs call it.
 //!
 //! # Contract
 //! A page token holds the sort key of the last row returned, the namespace id and a hash of the query, so it is valid
@@ -93,6 +94,7 @@ impl Frontend {
         // As in Temporal, a full page always has a next page, which may be empty.
         let is_full = page.is_truncated || page.rows.len() >= rows_max as usize;
         let rows = page.rows;
+        // A search that ended before its page was full reports the sort key that it has reached, its `horizon`.
         let after = match rows.last() {
             Some(last) if is_full => last.sort_key.clone(),
             _ => page.horizon,
@@ -151,7 +153,7 @@ impl Frontend {
         let groups = match filter.group_by {
             None => Vec::new(),
             Some(GroupBy::Status) => {
-                // Shards report the groups by name. Temporal orders them by status number.
+                // Shards report the groups by name. Return them in the order of their status numbers, as Temporal does.
                 let names = (0..)
                     .map_while(|number: i32| Status::try_from(number).ok())
                     .map(query::status_name);
@@ -298,8 +300,9 @@ pub(super) fn info(row: Visibility, custom: &BTreeMap<String, i32>) -> WorkflowE
     }
 }
 
-/// Drops attributes that have been removed from the namespace, and unwraps single-element lists of any type other than
-/// `KeywordList`. Some SDKs send every value as a list. Keeps those that a Nexus operation's list entry needs.
+/// Drops attributes that have been removed from the namespace, except the two that a Nexus operation's list entry
+/// needs. Also unwraps single-element lists of any type other than `KeywordList`, because some SDKs send every value as
+/// a list.
 fn registered_attributes(mut attributes: SearchAttributes, custom: &BTreeMap<String, i32>) -> SearchAttributes {
     attributes.indexed_fields.retain(|name, payload| {
         let kind = search_attributes::type_among(name, custom);

@@ -1,4 +1,5 @@
 //! Limits a namespace's concurrent long polls: task polls, queries, updates, and waits on histories and activities.
+//! `context.rs` takes a permit here for each of them.
 //!
 //! # Contract
 //! `frontend.namespaceCount` is the limit per node. `frontend.globalNamespaceCount` is the limit for the cluster, of

@@ -1,4 +1,4 @@
-//! Records worker heartbeats and evaluates queries over them.
+//! Records worker heartbeats and evaluates queries over them, for the handlers that record, list and count workers.
 //!
 //! # Contract
 //! Queries use the visibility query syntax on a worker's attributes. Strings support `=`, `!=`, `STARTS_WITH` and

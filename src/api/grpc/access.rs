@@ -1,5 +1,6 @@
 //! Authorizes the calls that the frontend does not admit: those of the health, reflection and test services, and of a
 //! node that has not joined a cluster. None concerns a namespace, so each is authorized before its request is read.
+//! `service.rs` and `unjoined.rs` wrap these calls in [`guarded`].
 
 use std::sync::Arc;
 

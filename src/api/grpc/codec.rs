@@ -1,4 +1,4 @@
-//! Framing and compression of unary gRPC calls.
+//! Framing and compression of unary gRPC calls. `service.rs` passes each call of the frontend through [`serve`].
 //!
 //! # Contract
 //! Messages pass through as bytes, which lets the frontend check a request before decoding it. The errors for oversized
@@ -87,8 +87,8 @@ async fn exchange(
     respond(&message, may_compress).map_err(|error| Status::internal(format!("cannot send the response: {error}")))
 }
 
-/// Returns the body of a request for a service of tonic's, which must not decompress anything: it would do so on a
-/// runtime thread, for any number of messages.
+/// Returns the uncompressed body of a request, for a service that tonic implements, such as health checks. tonic must
+/// not decompress the body itself: it would do so on a runtime thread, for any number of messages.
 pub(super) fn plain_body(headers: &HeaderMap, body: Bytes, bytes_max: usize) -> Result<Bytes, Status> {
     let message = unframe(body, encoding_of(headers)?, bytes_max)?;
     frame(0, &message).map_err(|error| Status::internal(error.to_string()))
@@ -139,7 +139,8 @@ fn unframe(body: Bytes, encoding: Encoding, bytes_max: usize) -> Result<Bytes, S
     }
     match (*flag, encoding) {
         (0, _) => Ok(body.slice(PREFIX_BYTES..)),
-        // Ignoring the later members of a gzip stream could leave a shorter request that is still valid.
+        // Decode all members of a gzip stream. Ignoring the later ones could leave a shorter request that is still
+        // valid.
         (1, Encoding::Gzip) => decompress(MultiGzDecoder::new(message), length, bytes_max),
         (1, Encoding::Zstd) => decompress(zstd::Decoder::with_buffer(message).map_err(corrupt)?, length, bytes_max),
         _ => Err(Status::internal(format!(
@@ -148,8 +149,9 @@ fn unframe(body: Bytes, encoding: Encoding, bytes_max: usize) -> Result<Bytes, S
     }
 }
 
-/// Reads the output of `decoder`, whose input has `compressed_bytes`. Any number of calls may do so concurrently, so
-/// they are charged as they go. The charge never exceeds that for the decoded request, which replaces it.
+/// Reads the output of `decoder`, whose input has `compressed_bytes`. Any number of calls may decompress concurrently,
+/// so the output is charged to the memory budget as it grows. That charge never exceeds the charge for the decoded
+/// request, which replaces it.
 fn decompress(mut decoder: impl Read, compressed_bytes: usize, bytes_max: usize) -> Result<Bytes, Status> {
     let step = CHARGE_STEP_BYTES.min(bytes_max + 1);
     let mut work = move || -> Result<Bytes, Status> {

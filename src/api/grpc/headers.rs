@@ -1,4 +1,4 @@
-//! Reads a call's metadata from its gRPC headers.
+//! Reads a call's metadata from its gRPC headers, for admission. The JSON API uses it too.
 
 use std::time::Duration;
 

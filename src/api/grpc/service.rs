@@ -1,4 +1,5 @@
-//! Routes each HTTP/2 request by its path to the frontend or to one of the auxiliary services.
+//! Routes each HTTP/2 request of the API port by its path, to the frontend or to an *auxiliary* service: health checks,
+//! reflection or the test service.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -126,13 +127,15 @@ impl ApiService {
     }
 
     async fn serve(self, request: http::Request<Body>) -> http::Response<Body> {
+        // A migration meant this call for Temporal. Reject it, so that a wrong address cannot make a cluster forward
+        // calls to itself.
         if request.headers().contains_key(temporal::MIGRATION_HEADER) {
             return temporal::errors::not_temporal().into_http();
         }
         let path = request.uri().path();
         let Some(endpoint) = self.endpoints.get(path) else {
             let Some(route) = ROUTES.get(path).copied() else {
-                // Clients rely on this code to detect an older server.
+                // An unknown method gets `UNIMPLEMENTED`, on which clients rely to detect an older server.
                 return temporal_admin::refusal(path)
                     .unwrap_or_else(|| tonic::Status::unimplemented(""))
                     .into_http();
@@ -197,7 +200,8 @@ impl ApiService {
         } else {
             SMALL_REQUEST_BYTES_MAX
         };
-        // Only reflection takes several messages. It needs a role, and accepts no compression.
+        // Reflection is the only service that takes several messages, so its body is passed on unread. It needs a role,
+        // and accepts no compression.
         let request = if is_reflection(route) {
             request
         } else {
@@ -282,7 +286,8 @@ fn until_sent(mut response: http::Response<Body>, charge: Charge, running: Optio
     response.map(|body| Body::new(body.map_frame(move |frame| frame.map_data(|data| unsent.tie(data)))))
 }
 
-/// Returns the maximum size in bytes of a call's request, given what raised payload limits add in Temporal's API.
+/// Returns the maximum size in bytes of a call's request. `extra_bytes` is what raised payload limits add to the
+/// default limit of Temporal's API.
 pub(crate) fn request_bytes_max(call: &AdmittedCall, extra_bytes: usize) -> usize {
     call.request_bytes_max()
         .unwrap_or(codec::REQUEST_BYTES_MAX + extra_bytes)
@@ -291,7 +296,8 @@ pub(crate) fn request_bytes_max(call: &AdmittedCall, extra_bytes: usize) -> usiz
 /// Charges the response to a call of an auxiliary service, which its client may leave unread. Neither anonymous callers
 /// nor a tenant can get a larger share of memory by opening more connections.
 ///
-/// A connection's only call is free, so that a load balancer's health check succeeds even when its share is used up.
+/// A connection's only call is not charged, so that a load balancer's health check succeeds even when the caller's
+/// share is used up.
 fn charge_response(
     account: &Account,
     route: &Route,
@@ -308,7 +314,7 @@ fn charge_response(
     account.try_charge(tenant, route.response.reserved_bytes(), priority)
 }
 
-/// Matches both versions of the service.
+/// Returns whether the route belongs to either version of the reflection service.
 fn is_reflection(route: &Route) -> bool {
     route.method.name == routes::REFLECTION.method.name
 }

@@ -1,4 +1,4 @@
-//! Converts rejections into gRPC statuses.
+//! Converts rejections into gRPC statuses, for the errors of the API port and of the JSON API.
 //!
 //! # Contract
 //! A status with a typed detail carries `grpc-status-details-bin`, where SDKs look for it. That header holds a
@@ -42,7 +42,8 @@ pub fn of(rejection: Rejection) -> Status {
     match detail {
         None => Status::new(Code::from_i32(code), message),
         Some(mut detail) => {
-            // A detail may also quote the request. Its type alone is enough for an SDK to classify the error.
+            // A detail may also quote the request, so drop its content if it is too large. Its type alone is enough for
+            // an SDK to classify the error.
             if header_bytes(&message, &detail) > HEADER_BYTES_MAX {
                 detail.value.clear();
             }
@@ -75,7 +76,8 @@ impl Outcome for http::Response<Body> {
     }
 }
 
-/// Returns an upper bound on the header size: the percent-encoded message, plus the message and detail in base64.
+/// Returns an upper bound on the header size: the percent-encoded message, plus the message and detail in base64. An
+/// escaped byte takes three characters, and base64 takes four for every three bytes.
 fn header_bytes(message: &str, detail: &Any) -> usize {
     let escaped = message.bytes().filter(|byte| !byte.is_ascii_alphanumeric()).count();
     message.len() + 2 * escaped + (message.len() + detail.encoded_len()) * 4 / 3

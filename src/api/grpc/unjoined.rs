@@ -1,4 +1,5 @@
-//! The API port of a node that has not finished starting, typically because it has not joined a cluster yet.
+//! The API port of a node that has not finished starting, typically because it has not joined a cluster yet. The node's
+//! startup calls [`serve`].
 //!
 //! # Contract
 //! Health checks get `NOT_SERVING`. `JoinNode` is served if the node is waiting for a seed (the address of a cluster
@@ -60,7 +61,7 @@ pub trait StandbyService: Send + Sync {
     fn promote(self: Arc<Self>, request: PromoteStandbyRequest) -> BoxFuture<'static, Result<String, Rejection>>;
 }
 
-/// Refers to the node's standby, for as long as it is one.
+/// Refers to the service of this node's standby mode, for as long as the node is a standby.
 pub type StandbySlot = Arc<OnceLock<Weak<dyn StandbyService>>>;
 
 /// The fields of a request for the audit log.
@@ -86,7 +87,7 @@ pub async fn serve(listener: Listener, node: Unjoined, options: Options, tasks: 
         reporter.set_service_status(name, ServingStatus::NotServing).await;
     }
     let health = HealthServer::new(HealthService::from_health_reporter(reporter));
-    // The node's own memory budget does not exist yet.
+    // The node's own memory budget does not exist yet, so use that of a development server.
     let uploads = Arc::new(Uploads::new(Budget::new(Plan::development()).uploads.clone()));
     let [join, describe, promote] = [
         JoinNodeRequest::RPC,
@@ -157,6 +158,7 @@ impl Unjoined {
             let node = self.clone();
             async move {
                 if let Some(caller) = request.extensions().get::<Arc<Caller>>() {
+                    // Write the audit record. The call has no namespace.
                     caller.begin("", ids(request.get_ref())).await.map_err(status::of)?;
                 }
                 handle(node, request.into_inner()).await.map(Response::new)
@@ -174,7 +176,9 @@ impl Unjoined {
 
     fn join_node(&self, JoinNodeRequest { seed, .. }: JoinNodeRequest) -> Result<JoinNodeResponse, Status> {
         if host_of(&seed).is_none() {
-            return Err(Status::invalid_argument(format!("{seed:?} is not HOST:PORT")));
+            return Err(Status::invalid_argument(format!(
+                "the seed {seed:?} is not HOST:PORT, such as node1:7234"
+            )));
         }
         if *self.seed.borrow() == Seed::NotWanted {
             return Err(Status::failed_precondition(format!(
@@ -183,7 +187,8 @@ impl Unjoined {
             )));
         }
         self.seed.send_replace(Seed::Given(seed));
-        // The node id is assigned during the join. `ClusterStatus` on the same address returns it afterward.
+        // 0 means that the node has no id yet, because the id is assigned during the join. `ClusterStatus` on the same
+        // address returns it afterward.
         Ok(JoinNodeResponse { node_id: 0 })
     }
 

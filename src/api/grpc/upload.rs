@@ -1,4 +1,6 @@
-//! Receives the message of a gRPC request, which is charged for the length that its prefix declares.
+//! Receives the message of a gRPC request, for `service.rs` and `unjoined.rs`. The memory budget is charged for the
+//! length that the message's prefix declares. An upload that is too slow may be *evicted*, which fails its call, to
+//! free memory for other calls.
 
 use std::sync::Arc;
 
@@ -58,8 +60,8 @@ pub(super) async fn receive(
     Ok(buffer.freeze())
 }
 
-/// Receives the only message of a call to a service of tonic's, and checks the caller's credentials again. Returns the
-/// request without compression.
+/// Receives the only message of a call to a service that tonic implements, and checks the caller's credentials again.
+/// Returns the request without compression.
 ///
 /// # Errors
 /// As for [`receive`], or the message cannot be decompressed, or the credentials are no longer valid.

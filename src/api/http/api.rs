@@ -1,4 +1,5 @@
-//! Serves the JSON API: converts a request to protobuf, passes it through admission, and converts the response.
+//! Serves the JSON API: converts a request to protobuf, passes it through admission, and converts the response. The
+//! HTTP port and the console both call it.
 
 use std::collections::HashMap;
 
@@ -22,7 +23,8 @@ use crate::frontend::admission::{AdmittedCall, Endpoint};
 use crate::frontend::{CallMetadata, Frontend, Result, SERVER_VERSION, rpcs};
 use crate::grpc::{headers, request_bytes_max};
 
-/// The request headers that become metadata of the call. Others do only if they have [`METADATA_PREFIX`].
+/// The request headers that become metadata of the call. Other headers do so only if their names start with
+/// [`METADATA_PREFIX`].
 const FORWARDED_HEADERS: [&str; 7] = [
     "authorization",
     "authorization-extras",
@@ -40,7 +42,8 @@ const PRETTY: &str = "pretty";
 const NO_SHORTHAND: &str = "noPayloadShorthand";
 /// Maximum size of a query string that is sent as a form.
 const FORM_BYTES_MAX: usize = 256 << 10;
-/// Largest input that is converted in about a millisecond. Larger ones must not delay Raft.
+/// Largest input that is converted in about a millisecond. A larger one runs as CPU-bound work, so that it does not
+/// delay Raft.
 const SHORT_BYTES: usize = 16 << 10;
 
 /// The JSON API of one node.
@@ -61,7 +64,7 @@ struct Request<'a> {
 }
 
 impl Api {
-    /// The metrics recorder must already be installed.
+    /// Creates the API. The metrics recorder must already be installed.
     pub fn new(frontend: Frontend) -> Self {
         Self {
             frontend,
@@ -105,7 +108,10 @@ impl Api {
     pub async fn handle_named(&self, name: &str, head: &Parts, transfer: &mut Transfer) -> http::Response<Bytes> {
         let format = Format::CANONICAL;
         let outcome = match Route::named(name) {
-            None => Err(plain(code::NOT_FOUND, "this node has no RPC of that name")),
+            None => Err(plain(
+                code::NOT_FOUND,
+                "this node has no RPC of that name; if the node was upgraded or rolled back, reload the page",
+            )),
             Some(route) => {
                 let found = Match {
                     route,
@@ -162,11 +168,12 @@ impl Api {
 
 impl Request<'_> {
     async fn exchange(&self, mut call: AdmittedCall, transfer: &mut Transfer, extra_bytes: usize) -> Result<Bytes> {
-        // JSON has payloads in Base64.
+        // JSON has payloads in Base64, which takes four bytes for every three.
         let bytes_max =
             request_bytes_max(&call, extra_bytes / 3 * 4).min(if self.is_form { FORM_BYTES_MAX } else { usize::MAX });
         let body = transfer.read_json(bytes_max, Sender::of(call.caller())).await?;
-        // Besides the body and its encoding, there are two copies of the value that is being converted.
+        // Charge four times the body: the body, its protobuf encoding, and two copies of the value that is being
+        // converted.
         let scratch = memory::scratch(4 * body.len())?;
         let (encoded, unused) = convert(body.len(), || self.encode(&body, bytes_max)).map_err(invalid_argument)?;
         if let Some(name) = unused

@@ -1,4 +1,5 @@
-//! Keeps a web page from using its visitor's browser to call the server.
+//! Keeps a web page from using its visitor's browser to call the server. The HTTP port and the console [`check`] every
+//! request first.
 //!
 //! # Contract
 //! - A page can make a browser send a simple `POST` anywhere, with the browser's client certificate. Requests that may
@@ -78,7 +79,8 @@ fn matches(pattern: &str, text: &str) -> bool {
 
 fn is_cross_origin(head: &Parts, host: &str) -> bool {
     let header = |name: &str| head.headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    // A browser adds no bearer token by itself, and sends a page's token only if a proxy has allowed that origin.
+    // A request with a bearer token is not forged. A browser adds no such token by itself, and sends another origin's
+    // token only if a proxy has allowed that origin.
     if header(AUTHORIZATION.as_str()).is_some_and(|value| value.starts_with("Bearer ")) {
         return false;
     }

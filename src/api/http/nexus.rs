@@ -1,6 +1,7 @@
 //! The Nexus routes, on which callers start and cancel operations, and handlers complete them.
 //!
-//! `frontend/rpcs/table/routes.rs` has their paths.
+//! `service.rs` offers each request to [`handle`], and `frontend/nexus_gateway.rs` does the work.
+//! `frontend/rpcs/table/routes.rs` has the paths.
 
 use std::sync::Arc;
 
@@ -212,7 +213,7 @@ fn start_span(frontend: &Frontend, method: &'static str, head: &Parts, call: &Ca
         tracer
             .sample(propagation::from_headers(&head.headers))?
             .serve("nexus", NEXUS_SERVICE, method, call.started);
-    // This remains if the caller disconnects or its deadline passes.
+    // This outcome remains if the caller disconnects or its deadline passes. Otherwise `record_outcome` replaces it.
     span.set(attribute::OUTCOME, "canceled");
     Some(span)
 }

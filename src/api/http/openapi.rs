@@ -1,4 +1,5 @@
-//! Describes the JSON API in OpenAPI 2 and OpenAPI 3, generated from its routes and the API's descriptors.
+//! Describes the JSON API in OpenAPI 2 and OpenAPI 3, generated from its routes and the API's descriptors. The HTTP
+//! port serves the documents at `/swagger.json` and `/openapi.yaml`.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;

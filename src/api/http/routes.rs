@@ -1,4 +1,5 @@
-//! The routes of the JSON API, which are the `google.api.http` annotations of Temporal's services.
+//! The routes of the JSON API, which are the `google.api.http` annotations of Temporal's services. `api.rs` finds each
+//! request's RPC here, and `openapi.rs` lists the routes.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;

@@ -1,4 +1,4 @@
-//! Routes each request of the HTTP port by its path.
+//! Serves the HTTP port: routes each request by its path to the OpenAPI documents, the Nexus routes or the JSON API.
 
 use std::convert::Infallible;
 use std::future::ready;

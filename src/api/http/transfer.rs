@@ -1,4 +1,5 @@
-//! Receives the body of one HTTP request and sends the body of its response, within the memory budget.
+//! Receives the body of one HTTP request and sends the body of its response, within the memory budget. The HTTP port
+//! and the console create one [`Transfer`] for each request.
 
 use std::sync::Arc;
 
@@ -35,8 +36,9 @@ impl Transfer {
         }
     }
 
-    /// Reads the whole body. Call it only once the caller is authenticated, because from then on the connection is busy
-    /// and cannot be evicted, unless `sender` is a guest. The returned bytes are no longer charged.
+    /// Reads the whole body. Call it only once the caller is authenticated, because the connection then counts as busy,
+    /// and cannot be closed to make room for another, unless `sender` is a guest (an anonymous caller). The returned
+    /// bytes are no longer charged.
     ///
     /// # Errors
     /// The body has more than `bytes_max` bytes, or arrives too slowly (`DEADLINE_EXCEEDED`), or memory is short
@@ -67,7 +69,8 @@ impl Transfer {
         self.paid = Some(Paid::Whole);
     }
 
-    /// Declares that the body of the response is a static file.
+    /// Declares that the body of the response is a static file, which all responses share, so that it needs no memory
+    /// charge.
     pub fn share_body(&mut self) {
         self.paid = Some(Paid::Body);
     }

@@ -180,8 +180,8 @@ impl Archiver {
 
     /// Waits for the memory to upload `bytes` of rows to `uri`. The caller must hold no other reservation.
     ///
-    /// A URI gets only a share of the account, so a store that hangs leaves room for the others. A history may be
-    /// larger than the whole account, so oversized uploads are limited by their number instead.
+    /// A URI gets only a share of the memory account for archival, so a store that hangs leaves room for the others. A
+    /// history may be larger than the whole account, so oversized uploads are limited by their number instead.
     async fn reserve(&self, uri: &str, bytes: usize) -> Reservation<'_> {
         // An upload holds both the rows and the object that is built from them.
         let bytes = bytes.saturating_mul(2);

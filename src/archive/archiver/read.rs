@@ -45,7 +45,7 @@ pub(super) struct Closed {
     pub archived: ArchiveParts,
     /// The run is due because its retention has ended.
     pub is_expired: bool,
-    /// The current round has uploaded a part of the run.
+    /// The archiver's current round has uploaded the run's history or its visibility record.
     pub is_uploaded: bool,
 }
 
@@ -119,8 +119,9 @@ pub(super) fn due_runs(
     Ok((runs, rest))
 }
 
-/// Reads about `bytes` of a run's event batches from the id `first` on, with the id of the last one. Returns `None` if
-/// the run is no longer due, which means that it was deleted.
+/// Reads about `bytes` of a run's event batches, beginning at the event id `first`. Also returns the id of the first
+/// event of the last batch that it read, or 0 if it read none. Returns `None` if the run is no longer due, which means
+/// that it was deleted.
 pub(super) fn history(
     store: &dyn StateStore,
     namespace_id: &str,

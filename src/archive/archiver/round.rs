@@ -1,6 +1,9 @@
 //! One round of the archiver: uploads a batch of runs that are due for archival, and tells the shard which of them are
 //! now archived. `worker.rs` decides when a round begins.
 //!
+//! A run is *due* until it is archived, and again once it has *expired* at the end of its retention. A run that fails
+//! is *delayed* if the store or the shard has failed, and *blocked* if the problem is its own.
+//!
 //! # Contract
 //! Each run passes through the steps until a step fails for it. A run is reported as archived only if the store has
 //! acknowledged every part (history, visibility record) that the report names. After the store has failed, no further
@@ -33,7 +36,7 @@ use crate::{Archive, HistoryLocation, HistoryUpload, Record};
 const UPLOADS_MAX: usize = 32;
 /// Concurrent `Archived` inputs.
 const REPORTS_MAX: usize = 64;
-/// A batch of visibility records ends at the first one that takes it to this size.
+/// A batch of visibility records ends at the first record that takes it to this size.
 const RECORDS_BYTES: usize = 512 << 10;
 /// A history of more than twice this size is uploaded in parts of about this size, which bounds the memory for it.
 const PART_BYTES: usize = 8 << 20;
@@ -63,7 +66,8 @@ pub(super) struct Round<'a> {
     archiver: &'a Archiver,
     shard: &'a Shard,
     namespace: &'a Namespace,
-    /// Nothing is wanted if archival has been disabled. The runs are then reported without an upload.
+    /// The parts that the namespace archives. There are none if archival has been disabled. The runs are then reported
+    /// without an upload.
     wanted: ArchiveParts,
     outcome: Mutex<Outcome>,
 }
@@ -167,6 +171,7 @@ impl<'a> Round<'a> {
             .reserve(&self.namespace.history_archival_uri, held_bytes)
             .await;
         if self.is_delayed() {
+            // The round has already recorded an error, so no new one is given.
             self.delay(run, "");
             return None;
         }
@@ -193,6 +198,7 @@ impl<'a> Round<'a> {
                 self.block(run, error);
                 return None;
             }
+            // A store error delays all runs, unless this upload is so large that its size may be the cause.
             Err(crate::Error::Store(error)) if held_bytes as u64 <= OBJECT_BYTES_MAX => {
                 self.delay(run, error);
                 return None;

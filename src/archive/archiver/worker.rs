@@ -1,5 +1,6 @@
 //! Decides when the archiver runs a round of uploads (`round.rs`). There is one worker for each shard and namespace
-//! with runs that wait to be archived.
+//! with runs that wait to be archived, which are called *due*. The runs are tracked by their *floors*: for each slot, a
+//! lower bound on the times at which they became due.
 //!
 //! # Contract
 //! A round begins when the oldest run has waited for the configured delay, or when a full batch is due. While the store
@@ -19,7 +20,8 @@ use super::{Archiver, read};
 
 /// Maximum runs in one round.
 const RUNS_MAX: usize = 512;
-/// Runs in a round that follows a failed one. More than one, because the store may reject only the oldest run.
+/// The number of runs in a round that follows a failed round. More than one, because the store may reject only the
+/// oldest run.
 const RUNS_IN_BACKOFF: usize = 4;
 const RETRY: RetryPolicy = RetryPolicy::exponential("archival", Duration::from_millis(250), Duration::from_secs(8));
 /// How long runs with a problem of their own are set aside.
@@ -79,7 +81,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// A restored cluster or a copied namespace may yet be discarded, so it writes nothing to the archive.
+    /// Returns whether the cluster or the namespace is held. A restored cluster, or a namespace that is being migrated,
+    /// may yet be discarded, so it writes nothing to the archive.
     fn is_held(&self) -> bool {
         let view = self.archiver.ctx.metadata.view();
         view.is_held()
@@ -160,7 +163,8 @@ impl<'a> Worker<'a> {
             .namespace_by_id(&self.namespace_id)
             .map(|entry| entry.for_machine.archives);
         if !archives.unwrap_or_default().any() {
-            // The round would drop the backlog, but this node may not have learned yet that archival was enabled.
+            // With archival disabled, the round would mark the due runs as done without uploading them. This node may
+            // not have learned yet that archival was enabled, so update the metadata first.
             metadata
                 .catch_up()
                 .await

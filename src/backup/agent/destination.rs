@@ -36,7 +36,8 @@ const RESCHEDULE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum Purpose {
     /// A single backup.
     Run,
-    /// A schedule. The current destination may fail its check: if it is full, a shorter `--keep` frees space.
+    /// A schedule. The current destination may fail its check: if it is full, the operator must still be able to free
+    /// space with a shorter `--keep`.
     Schedule {
         /// The nodes need permission to delete.
         prunes: bool,
@@ -46,9 +47,9 @@ pub enum Purpose {
 /// The members' access to a destination.
 #[derive(Debug, Default)]
 pub struct Access {
-    /// The reports of the members that can use it.
+    /// The reports of the members that can use the destination.
     pub able: BTreeMap<u64, NodeReport>,
-    /// The members that cannot, each with a reason that names it.
+    /// The members that cannot, each with a reason that names the member.
     pub unable: BTreeMap<u64, Rejection>,
     /// Why the other members did not respond.
     silent: Vec<String>,
@@ -102,6 +103,7 @@ impl BackupAgent {
             };
             let limit = || rescheduled.map_or(deadline, |_| deadline.min(Instant::now() + RESCHEDULE_CHECK_TIMEOUT));
             let access = match self.probe_members(&uri, limit()).await {
+                // The empty name checks the members without a probe object for them to find.
                 Err(_) if is_current => self.check_access(&uri, "", limit()).await,
                 access => access?,
             };
@@ -169,11 +171,13 @@ impl BackupAgent {
     /// Checks which members can use the same destination as this node.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` if this node cannot use the destination, or `UNAVAILABLE` if that does not respond.
+    /// `FAILED_PRECONDITION` if this node cannot use the destination, or `UNAVAILABLE` if the destination does not
+    /// respond.
     pub async fn probe_members(&self, uri: &str, deadline: Instant) -> Result<Access> {
         let store = self.open_store(uri)?;
         let marker = format!("probe-{:032x}", self.ctx.entropy.next());
-        // The probe goes first, because some servers report a write to a missing bucket as a permission error.
+        // Probe the store before writing the marker, because some servers report a write to a missing bucket as a
+        // permission error.
         let write = async {
             store.probe().await?;
             store.put(&marker, Bytes::from_static(b"probe")).await
@@ -253,7 +257,8 @@ impl Access {
         Ok(silent.chain(unable).chain(kept).collect())
     }
 
-    /// Returns whether most members failed. The others may then be the ones that write to the wrong place.
+    /// Returns whether most members failed. The members that succeeded may then be the ones that write to the wrong
+    /// place.
     pub fn is_outnumbered(&self) -> bool {
         self.unable.len() > self.able.len()
     }

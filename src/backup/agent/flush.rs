@@ -1,5 +1,5 @@
-//! Asks the coordinator to store one last restore point when this node shuts down, so that the backup of a cleanly
-//! stopped cluster has all of its writes.
+//! Asks the backup *coordinator*, which runs on the meta group's leader, to store one last restore point when this node
+//! shuts down, so that the backup of a cleanly stopped cluster has all of its writes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,10 +26,11 @@ const RETRY: RetryPolicy = RetryPolicy::constant("backup_flush", POLL_INTERVAL);
 
 impl BackupAgent {
     /// Waits until continuous backup has every write that was acknowledged before this call. It gives up with a warning
-    /// after 5 s. It returns immediately if continuous backup is off, or has not stored a base yet.
+    /// after 5 s. It returns immediately if continuous backup is off, or has not stored a base (a full copy of the
+    /// rows) yet.
     ///
-    /// `ending` are the shards that lose their quorum with this node. They are paused first, so that their other voters
-    /// acknowledge no write after the last point.
+    /// `ending` are the shards that lose their quorum when this node stops. They are paused first, so that their other
+    /// voters acknowledge no write after the last point.
     pub async fn flush(&self, ending: &[GroupStatus]) {
         let view = self.ctx.meta.view();
         let deadline = Instant::now() + FLUSH_TIMEOUT;

@@ -19,7 +19,8 @@ use super::takeover::in_time;
 use super::{BackupAgent, Result};
 use crate::{Repository, TakeoverRef};
 
-/// Leaves time for the other stores after one has timed out.
+/// The time limit of a whole search. It is longer than the timeout of one store, so that there is time for the other
+/// stores after one has timed out.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 const CLUSTERS_MAX: usize = 2 * TAKEOVERS_MAX;
 
@@ -38,16 +39,17 @@ pub struct Lineage {
 /// The name and the place of a takeover record.
 #[derive(Debug, Clone)]
 pub struct ListedTakeover {
-    /// The id of the cluster that it stops.
+    /// The id of the cluster that the record stops.
     pub replaced_id: String,
-    /// Its id and its successor.
+    /// The record's id, and the id of the successor that wrote it.
     pub name: TakeoverRef,
-    /// Its store, which the successor watches too.
+    /// The store that has the record, which the successor watches too.
     pub uri: String,
 }
 
 impl BackupAgent {
-    /// Lists the records in all places that this cluster or its source watches. It takes at most 15 s.
+    /// Lists the records in all places that this cluster, or the cluster that it was restored from, watches. It takes
+    /// at most 15 s.
     pub fn lineage(&self) -> BoxFuture<'_, Lineage> {
         Box::pin(async move {
             let view = self.ctx.meta.view();
@@ -83,7 +85,8 @@ impl BackupAgent {
 impl Lineage {
     /// Lists the records of these clusters and of all their successors, in each store. It takes at most 15 s.
     ///
-    /// All clusters of a generation are listed at once, so that a slow store still shows the direct successors.
+    /// All clusters at the same distance from the start are listed at once, so that a slow store still shows the direct
+    /// successors.
     pub async fn search(mut uris: BTreeSet<&String>, mut ids: BTreeSet<String>, open: Open<'_>) -> Self {
         let mut lineage = Self::default();
         let mut listed = BTreeSet::new();
@@ -159,7 +162,7 @@ impl Lineage {
             .collect()
     }
 
-    /// Returns the id of the successor in the newest record that stops this cluster.
+    /// Returns the id of the successor in the newest record that stops the cluster `id`.
     pub fn replaced_by(&self, id: &str) -> Option<&str> {
         self.record_against(id).map(|name| name.successor_id.as_str())
     }
@@ -181,7 +184,8 @@ impl Lineage {
     }
 
     fn record_against(&self, id: &str) -> Option<&TakeoverRef> {
-        // A store that forbids deletions keeps the records that were undone. Their ids begin with their time.
+        // A store that forbids deletions keeps the records that were undone. So ignore a record if this cluster later
+        // wrote a record against that successor. Ids begin with a time, so a greater id is later.
         let own = self.written_by(id);
         let is_undone = |takeover: &TakeoverRef| {
             own.iter()

@@ -1,6 +1,9 @@
 //! The backup *agent*, which runs on every node. The coordinator (`coordinator/`) decides what to back up, and calls
 //! the agents to pause their groups and to upload the rows and log entries of their replicas.
 //!
+//! A *chunk* is a range of a group's rows, and a *log segment* is a range of its Raft entries. To *ship* entries is to
+//! upload them. A *target* is a backup destination, with the id of its encryption key.
+//!
 //! | File | Purpose |
 //! | --- | --- |
 //! | `positions.rs` | Reports and pauses the groups that this node leads |
@@ -100,7 +103,7 @@ pub struct BackupAgent {
     flush_requests: Notify,
     /// Why this node cannot look for takeover records, by URI.
     failed_checks: Mutex<BTreeMap<String, String>>,
-    /// Why its last attempts did not finish this cluster's takeovers, by the replaced cluster and the URI.
+    /// Why this node's last attempts did not finish this cluster's takeovers, by the replaced cluster and the URI.
     failed_takeovers: Mutex<BTreeMap<(String, String), String>>,
 }
 
@@ -206,7 +209,7 @@ impl BackupAgent {
             let Some(kind) = call.kind else {
                 return response::Kind::Failed(reply::not_understood("backup call"));
             };
-            // Box the future, which would otherwise enlarge that of every peer request.
+            // Box the future, which would otherwise enlarge the future of every peer request.
             match Box::pin(self.handle(kind)).await {
                 Ok(reply) => response::Kind::Backup(Box::new(reply)),
                 Err(rejection) => response::Kind::Failed(rejection),

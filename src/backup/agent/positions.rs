@@ -1,5 +1,7 @@
-//! Serves the calls with which the coordinator takes a restore point: reports the log positions of the groups that this
-//! node leads, and briefly pauses their writes.
+//! Serves the calls with which the backup coordinator takes a restore point: reports the log positions of the groups
+//! that this node leads, and briefly pauses their writes.
+//!
+//! A group's *gate* is what pauses it: new proposals wait while the gate is closed.
 
 use std::time::Duration;
 
@@ -38,6 +40,7 @@ impl BackupAgent {
     }
 
     pub(super) fn close_gates(&self, pause: &CloseGates) -> Result<()> {
+        // A node that is stopping has asked for this pause, for its last restore point. No call ends it.
         if pause.is_last {
             let groups = pause.group_ids.iter().filter_map(|id| self.ctx.groups.group(*id));
             groups.for_each(|group| group.pause_proposals(LAST_PAUSE));
@@ -54,7 +57,8 @@ impl BackupAgent {
         Ok(())
     }
 
-    /// Releases all groups before it waits for anything.
+    /// Opens the gates, and returns the position at which each group was paused. All gates are opened before anything
+    /// is awaited, so that no group stays paused while another is waited for.
     pub(super) async fn open_gates(&self, release: &OpenGates) -> Result<Vec<LedGroup>> {
         let groups: Vec<Group> = release
             .group_ids

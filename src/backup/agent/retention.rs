@@ -1,9 +1,11 @@
 //! Keeps the log entries that a backup has not stored yet, on every replica, so that any new leader can store them.
 //!
+//! To *ship* log entries is to upload them to the backup store. The coordinator decides when that happens.
+//!
 //! # Contract
 //! The metadata says how far each group's log is stored, so a restart changes nothing. The size of the kept entries is
-//! limited. Each node enforces the limit by itself, whether or not there is a coordinator. The limit leaves most of the
-//! free disk space unused.
+//! limited. Each node enforces the limit by itself, by giving up the entries, whether or not there is a coordinator.
+//! The limit leaves most of the free disk space unused.
 //!
 //! A group that the metadata does not list yet is the child of a split, and keeps its whole log.
 

@@ -1,4 +1,6 @@
 //! Collects the members' reports on backups, and derives the warnings of `backup status` and `cluster health`.
+//!
+//! A *verification* reads the stored backup back. *Damage* is a range of restore points that can no longer be restored.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -179,6 +181,7 @@ pub fn overdue(
     } else {
         duration_nanos(schedule.every.as_ref())
     };
+    // Allow a delay of half an interval, but at least a minute.
     let allowed = interval.saturating_add((interval / 2).max(MINUTE));
     let text = || {
         format!(
@@ -212,7 +215,8 @@ fn warnings(state: &State, nodes: &BTreeMap<u64, NodeReport>, settings: BackupSe
     warnings.extend(foreign_point_warning(state, now));
     for failure in coordinators().flat_map(|report| &report.failures) {
         let since = failure.since.as_ref().map_or(now, nanos);
-        // A shorter failure, such as one during an election, has not cost a restore point yet.
+        // Warn only after two point intervals. A shorter failure, such as one during an election, has not cost a
+        // restore point yet.
         if now.saturating_sub(since) > point_interval(settings).saturating_mul(2) {
             let step = &failure.step;
             let reason = &failure.reason;

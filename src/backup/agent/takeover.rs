@@ -1,8 +1,8 @@
 //! Watches the backup stores for takeover records that stop this cluster, and writes the records with which this
 //! cluster stops another.
 //!
-//! A cluster that was restored or promoted writes a *takeover record* among the backups of the cluster that it
-//! replaces. When a node of the replaced cluster finds the record, the node is *held*: it stops running workflows.
+//! A cluster that was restored or promoted writes a takeover record among the backups of the cluster that it replaces.
+//! When a node of the replaced cluster finds the record, the node is *held*: it stops running workflows.
 //!
 //! # Contract
 //! Each node checks the stores on its own, and tells the other nodes what it finds. So stopping a cluster needs no
@@ -78,15 +78,16 @@ impl BackupAgent {
         })
     }
 
-    /// Describes the unfinished takeovers, and the former targets that this node cannot check.
+    /// Describes the unfinished takeovers, and the former backup destinations that this node cannot check.
     pub(super) fn takeover_warnings(&self, state: &State) -> Vec<String> {
         let unwritten = state.unwritten_takeovers.iter().map(place_of).map(|place| {
             let reason = self.failed_takeovers.lock().get(&place).cloned();
             let (replaced, uri) = place;
             let reason = reason.unwrap_or_else(|| "its record is not stored yet".into());
             format!(
-                "takeover unfinished: of cluster {replaced}, in {uri}: {reason}. The nodes keep trying. Once no other \
-                 cluster can run these workflows, run `bristlecone cluster resume --no-take-over`"
+                "takeover unfinished: cannot record in {uri} that cluster {replaced} was replaced: {reason}. The \
+                 nodes keep trying. Once no other cluster can run these workflows, run `bristlecone cluster resume \
+                 --no-take-over`"
             )
         });
 
@@ -179,7 +180,7 @@ impl BackupAgent {
 
             let mut failures = BTreeMap::new();
             for takeover in self.ctx.meta.view().backup.unwritten_takeovers.clone() {
-                // This cluster may have been replaced meanwhile.
+                // This cluster may have been replaced meanwhile, and must then not stop another cluster.
                 if self.ctx.meta.view().is_held() {
                     break;
                 }

@@ -1,6 +1,9 @@
 //! Uploads log segments and chunks of rows from this node's replicas to the backup store, when the coordinator asks for
 //! them.
 //!
+//! A *log segment* is a range of one group's Raft entries. A *chunk* is a range of its rows, and the chunks of all
+//! groups form a base.
+//!
 //! # Contract
 //! Only applied state is read, which is the same on all replicas, so neither call depends on leadership. Segments and
 //! chunks have separate limits, so that uploading the chunks of a new base never delays restore points. Together they
@@ -26,7 +29,8 @@ use crate::{CHUNK_BYTES, ReadLimits, SEGMENT_BYTES, cut_chunk};
 
 const CONCURRENT_SEGMENTS: usize = 4;
 const CONCURRENT_CHUNKS: usize = 2;
-/// An upload holds its content, the encoded or compressed form, and the request.
+/// The multiple of an object's size that its upload takes in memory. An upload holds its content, the encoded or
+/// compressed form, and the request.
 const COPIES: usize = 3;
 /// At a low rate, chunks are smaller, so that the rate is even.
 const CHUNKS_PER_SECOND_MIN: u64 = 4;
@@ -49,6 +53,7 @@ impl Limits {
     pub fn new(plan: &Plan) -> Self {
         Self {
             segments: Semaphore::new(CONCURRENT_SEGMENTS),
+            // Segments get an eighth of the memory account for responses, and chunks get a quarter.
             segment_bytes: SEGMENT_BYTES.min(plan.responses / 8 / (CONCURRENT_SEGMENTS * COPIES)),
             chunks: Semaphore::new(CONCURRENT_CHUNKS),
             chunk_bytes: CHUNK_BYTES.min(plan.responses / 4 / (CONCURRENT_CHUNKS * COPIES)),
@@ -150,7 +155,8 @@ impl BackupAgent {
         } = call;
         let repository = self.repository(&target.required("CopyChunk.target")?)?;
         let progress = progress.required("CopyChunk.progress")?;
-        // Replay starts after `start`, so no chunk may be older.
+        // A restore replays the log only after `start`, so no chunk may be older than that. Wait until this replica has
+        // applied it.
         let start = progress.start.required("GroupProgress.start")?;
         self.replica(group_id)?
             .wait_applied(start.index, APPLY_TIMEOUT)

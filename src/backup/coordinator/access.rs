@@ -1,5 +1,7 @@
 //! Keeps backups working when some nodes cannot use the backup store. The coordinator then asks other replicas to
 //! upload. If its own node is affected, it transfers the meta group's leadership, and with it the role of coordinator.
+//!
+//! This is one of the coordinator's loops.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,13 +15,16 @@ use super::{Attempt, Session, Step, UPLOAD_TIMEOUT};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// While something fails, the members are checked once in this many point intervals.
 const CHECK_INTERVALS: u32 = 4;
+/// A probe can name an object (its `marker`) that the probed node must find in the store. This value names none.
+const NO_PROBE_OBJECT: &str = "";
 
 /// The nodes that should not upload.
 #[derive(Debug, Default)]
-pub(super) struct Uploaders {
-    /// An upload of theirs has failed since the last check, so they are asked last.
+pub(super) struct FailedUploaders {
+    /// The nodes whose upload has failed since the last check. They are asked last.
     suspected: BTreeSet<u64>,
-    /// They failed the last check. They are not asked, because they might write to a place where no one looks.
+    /// The nodes that failed the last check. They are not asked, because on such a node the URI may lead to a different
+    /// store, where a restore would not find the uploads.
     excluded: BTreeSet<u64>,
 }
 
@@ -27,19 +32,20 @@ impl Session<'_> {
     pub(super) async fn watch_access(&self) {
         loop {
             sleep(self.agent.settings().point_interval() * CHECK_INTERVALS).await;
+            // Taking a cut and pruning ask no replica to upload, so their failures are no reason to check the members.
             let is_failing = self
                 .failures
                 .lock()
                 .keys()
                 .any(|step| !matches!(step, Step::Cut | Step::Prune));
-            let is_needed = is_failing || !self.uploaders.lock().suspected.is_empty();
+            let is_needed = is_failing || !self.failed_uploaders.lock().suspected.is_empty();
             if is_needed && self.check_members().await.is_err() {
                 self.hand_over().await;
             }
         }
     }
 
-    /// Sends `call` to one replica of a group after the other, until `accept` takes a reply. Returns `None` if it
+    /// Sends `call` to one replica of a group after the other, until `accept` takes a reply. Returns `None` if `accept`
     /// declines the replies of all replicas that can upload.
     pub(super) async fn upload<T>(
         &self,
@@ -53,7 +59,7 @@ impl Session<'_> {
                 Ok(None) => {}
                 Ok(accepted) => return Ok(accepted),
                 Err(reason) => {
-                    self.uploaders.lock().suspected.insert(node);
+                    self.failed_uploaders.lock().suspected.insert(node);
                     outcome = outcome.and(Err(reason));
                 }
             }
@@ -63,7 +69,8 @@ impl Session<'_> {
 
     /// Finds the members that cannot use the store. Fails if that includes this node, or most members.
     pub(super) async fn check_members(&self) -> Attempt {
-        self.repository()?;
+        self.check_key_and_store()?;
+        // `probe_members` first writes a probe object from this node, so it fails if this node cannot use the store.
         let access = self
             .agent
             .probe_members(&self.target.uri, Instant::now() + PROBE_TIMEOUT)
@@ -77,7 +84,7 @@ impl Session<'_> {
         if access.is_outnumbered() {
             return outcome;
         }
-        *self.uploaders.lock() = Uploaders {
+        *self.failed_uploaders.lock() = FailedUploaders {
             suspected: BTreeSet::new(),
             excluded: access.unable.into_keys().collect(),
         };
@@ -87,10 +94,10 @@ impl Session<'_> {
 
     /// Checks that this node can write a new object and read it back.
     pub(super) async fn check_own_access(&self) -> Attempt {
-        self.repository()?;
+        self.check_key_and_store()?;
         let probe = ProbeDestination {
             uri: self.target.uri.clone(),
-            marker: String::new(),
+            marker: NO_PROBE_OBJECT.to_owned(),
         };
         self.ask(
             self.agent.context().me,
@@ -101,16 +108,22 @@ impl Session<'_> {
         .map(drop)
     }
 
-    /// Returns at least one replica. The leader comes first, unless it is suspected.
+    /// Fails if this node does not have the backup's key, or cannot open the store.
+    fn check_key_and_store(&self) -> Attempt {
+        self.repository().map(drop)
+    }
+
+    /// Returns the nodes to ask for an upload of a group, in order. There is at least one. The leader comes first,
+    /// unless it is suspected.
     async fn uploaders_of(&self, group_id: u64) -> Attempt<Vec<u64>> {
         let ctx = self.agent.context();
         let leader = self.leader(group_id).await?;
         let mut nodes = replicas(&ctx.meta.view(), group_id);
         nodes.retain(|node| *node != leader && (*node == ctx.me || !ctx.peers.is_silent(*node)));
         nodes.insert(0, leader);
-        let uploaders = self.uploaders.lock();
-        nodes.retain(|node| !uploaders.excluded.contains(node));
-        nodes.sort_by_key(|node| uploaders.suspected.contains(node));
+        let failed = self.failed_uploaders.lock();
+        nodes.retain(|node| !failed.excluded.contains(node));
+        nodes.sort_by_key(|node| failed.suspected.contains(node));
         if nodes.is_empty() {
             return Err(format!(
                 "node {leader} cannot use the store, and no other replica can upload in its place"
@@ -126,13 +139,14 @@ impl Session<'_> {
         let has_key = |report: &NodeReport| key_id.is_empty() || report.key_ids.contains(key_id);
         let mut able = self
             .agent
-            .check_access(&self.target.uri, "", Instant::now() + PROBE_TIMEOUT)
+            .check_access(&self.target.uri, NO_PROBE_OBJECT, Instant::now() + PROBE_TIMEOUT)
             .await
             .able;
         let group = ctx.meta.group();
         let voters = ctx.meta.group().status().voters;
         able.retain(|node, report| has_key(report) && voters.contains(node));
-        // The choice is random, because a node that declines leadership may hand it back.
+        // The choice is random, because a node that declines leadership may hand it back, and the next attempt should
+        // then try another node.
         let chosen = able.keys().nth(ctx.entropy.next() as usize % able.len().max(1));
         let Some(&node) = chosen else {
             return;

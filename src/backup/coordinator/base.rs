@@ -1,5 +1,5 @@
-//! The coordinator's loop that stores a new *base*, which is a full copy of all rows. It asks a replica of each group
-//! to upload the group's rows in chunks, and then stores the *manifest* that lists those chunks.
+//! The backup coordinator's loop that stores a new *base*, which is a full copy of all rows. It asks a replica of each
+//! group to upload the group's rows in chunks, and then stores the *manifest* that lists those chunks.
 
 use bristlecone_engine::metadata::backup::saved_chunks;
 use bristlecone_proto::backup::{Base, BaseProgress, CopyChunk, GroupBase, Reply, State, call};
@@ -29,7 +29,8 @@ impl Session<'_> {
     }
 
     async fn upload_base(&self, upload: &BaseProgress) {
-        // A node may have joined since the destination was checked, and would leave its chunks where no one finds them.
+        // A node may have joined since the destination was checked, and might write its chunks to a place that the
+        // others do not see. So check the members again.
         let mut retries = RETRY.begin();
         while !self.note(Step::Base, self.check_members().await) {
             retries.pause().await;
@@ -38,7 +39,8 @@ impl Session<'_> {
         stream::iter(groups)
             .for_each_concurrent(CONCURRENT_GROUPS, |group| self.copy_group(&upload.id, group))
             .await;
-        // The manifest is built from the saved chunks, which include those of earlier coordinators.
+        // The manifest is built from the saved chunks, which include those of earlier coordinators. So wait until the
+        // metadata lists all chunks.
         self.until_state(|state| is_copied(state, &upload.id)).await;
         while self.read(Catalog::is_uploading) {
             let outcome = self.store_manifest(upload).await;

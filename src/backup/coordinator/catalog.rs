@@ -1,5 +1,8 @@
-//! The coordinator's record of what is stored and what is still to be stored. All of the coordinator's loops read and
-//! update it, and ask it what to do next. It does no I/O.
+//! The backup coordinator's record of what is stored and what is still to be stored. All of the coordinator's loops
+//! read and update it, and ask it what to do next. It does no I/O.
+//!
+//! A base is stored as *chunks*. A *writer* is one coordinator's period of leadership. A *gap* is a period without
+//! restore points, and *damage* is a range of stored points that cannot be restored.
 //!
 //! To *ship* log entries is to upload them. A *cut* is a consistent log position in every group, which becomes a
 //! restore point once the log is shipped up to it. A *run* is one manual or scheduled backup.
@@ -7,7 +10,7 @@
 //! # Contract
 //! A *chain* is a base, which may still be uploading, together with the stored log that continues it. Each group's log
 //! is stored without a hole from the start of the base up to `shipped`. If entries are lost, the chain is broken: all
-//! of it is forgotten, and the next one starts with a new base. Restore points that were stored before remain valid.
+//! of it is forgotten, and the next chain starts with a new base. Restore points that were stored before remain valid.
 //!
 //! A chain continues across a split: the child needs no chunks, and its log is stored from the beginning.
 
@@ -27,7 +30,7 @@ use super::leader_reports::Positions;
 use crate::Inventory;
 
 const SECOND: UnixNanos = 1_000_000_000;
-/// The most cuts that wait for the store: an hour's worth by default. Beyond that, every other one is dropped.
+/// The most cuts that wait for the store: an hour's worth by default. Beyond that, every second cut is dropped.
 const CUTS_MAX: usize = 720;
 /// An idle cluster repeats its restore point this often, which shows a reader of the store that the backup was running.
 const IDLE_POINT_INTERVAL: UnixNanos = 300 * SECOND;
@@ -40,7 +43,8 @@ const RUN_LOG_BYTES_MIN: u64 = 64 << 20;
 const CONTINUOUS_LOG_BYTES_MIN: u64 = 1 << 30;
 /// A chain ends after this many coordinators, because each of its points lists them.
 const WRITERS_MAX: usize = 256;
-/// The most damaged bases that are tracked. Nothing before them then counts as restorable.
+/// The most damaged bases that are tracked. Once there are this many, no point before the oldest of them counts as
+/// restorable.
 pub(super) const DAMAGE_MAX: usize = 8;
 
 /// The progress of the backups to one target.
@@ -56,7 +60,7 @@ pub(super) struct Catalog {
     cuts: VecDeque<Cut>,
     newest: Option<NewestCut>,
     current_as_of: Option<UnixNanos>,
-    /// This coordinator's id in `progress.writers`, or 0.
+    /// This coordinator's id in `progress.writers`, or 0 if it has not registered yet.
     writer: u64,
     checks: Checks,
 }
@@ -68,7 +72,8 @@ pub(super) enum PassKind {
     Prune,
 }
 
-/// The points that `check.rs` works on. They are not saved.
+/// The points that `check.rs` works on: the last one stored, the last one checked, and the run for which all objects
+/// were checked. They are not saved in the metadata.
 #[derive(Debug, Default)]
 struct Checks {
     stored: Option<Point>,
@@ -85,7 +90,7 @@ pub(super) struct Cut {
     pub run: Option<u64>,
     /// The cut only repeats the previous one at a later time.
     pub is_repeat: bool,
-    /// As in `Point`.
+    /// When the read-only hold began that every shard enforced at the cut, if there was one.
     pub read_only_since: Option<UnixNanos>,
 }
 
@@ -164,6 +169,7 @@ impl Catalog {
     }
 
     pub fn needs_base(&self, state: &State, now: UnixNanos) -> bool {
+        // Continuous backup also takes a new base once the current one is old, or its log is over twice its size.
         let is_needed = self.newest_base().is_none()
             || self.wants_full(state)
             || (is_continuous(state)
@@ -190,7 +196,7 @@ impl Catalog {
         (self.can_end_run(state, now) && !self.run_awaits_check(state, now)).then_some(state.requested_run)
     }
 
-    /// Returns whether a run waits for `check.rs`, so that checking its point does not delay the later ones.
+    /// Returns whether a run waits for `check.rs`, so that checking the run's point does not delay later points.
     pub fn run_awaits_check(&self, state: &State, now: UnixNanos) -> bool {
         let is_unchecked = self.stored_point().is_some() && self.checked_for_run(state).is_none();
         is_continuous(state) && is_unchecked && self.can_end_run(state, now)
@@ -271,7 +277,8 @@ impl Catalog {
         self.progress.run_point.as_ref()?.time.as_ref().map(nanos)
     }
 
-    /// Returns whether the log is more than `factor` times as large as its base. A base is always used at least once.
+    /// Returns whether the log is more than `factor` times as large as its base, and larger than `bytes_min`. It is
+    /// false during an upload, so that a base is always used at least once.
     fn log_outweighs(&self, unshipped_bytes: u64, factor: u64, bytes_min: u64) -> bool {
         if self.progress.upload.is_some() {
             return false;
@@ -391,7 +398,7 @@ impl Catalog {
         self.checks.checked.as_ref()
     }
 
-    /// Returns that point, if all objects have been checked for the run that is to end next.
+    /// Returns the last checked point, if all objects have been checked for the run that is to end next.
     pub fn checked_for_run(&self, state: &State) -> Option<&Point> {
         if self.checks.run == Some(state.requested_run) {
             self.checked_point()
@@ -433,7 +440,7 @@ impl Catalog {
         match self.progress.point.as_ref().filter(|newest| newest.base_id != base_id) {
             Some(newest) => gap.until = gap.until.or(newest.time),
             None if gap.until.is_some() || self.progress.base.is_none() => {}
-            // The upload needs none of the older objects.
+            // The upload of a new base needs none of the damaged objects, so forget only the old base.
             None if self.progress.upload.is_some() => self.edit().base = None,
             None => self.break_chain(state, &format!("the stored backup cannot be continued: {}", gap.reason)),
         }
@@ -497,7 +504,7 @@ impl Catalog {
         }
     }
 
-    /// Makes the newest base count as not verified.
+    /// Makes the newest base count as not verified, so that a verification begins.
     pub fn request_verification(&mut self) {
         self.edit()
             .verification
@@ -523,6 +530,7 @@ impl Catalog {
     pub fn add_writer(&mut self, id: u64, state: &State) {
         if self.progress.writers.len() >= WRITERS_MAX {
             self.break_chain(state, "the metadata leader has changed too often since the last base");
+            // The next chain does not need the earlier writers, so forget the older half.
             self.progress.writers.drain(..WRITERS_MAX / 2);
         }
         self.writer = id;
@@ -632,7 +640,8 @@ impl Catalog {
     /// Records that `cut` is stored as the restore point `id`.
     pub fn add_point(&mut self, cut: &Cut, id: String, base_id: String) {
         self.cuts.retain(|queued| queued.time != cut.time);
-        // The damage may have been found while the point was being stored.
+        // A repeated cut adds nothing to the progress. Neither does a point of a damaged base, whose damage may have
+        // been found while the point was being stored.
         if cut.is_repeat
             || self
                 .progress
@@ -718,7 +727,8 @@ impl Catalog {
                 is_kept = !is_kept;
                 is_kept || cut.run.is_some()
             });
-            // Thinning may have dropped the cut that `cut` repeats, which then has to count in its place.
+            // If `cut` repeats an earlier cut, the earlier cut may just have been dropped. So store `cut` as an
+            // original.
             self.cuts.push_back(Cut {
                 is_repeat: false,
                 ..cut

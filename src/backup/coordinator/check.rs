@@ -1,5 +1,7 @@
-//! The coordinator's loop that checks that the store still has the objects which new restore points depend on. It runs
-//! separately from the loop that stores the points, so it does not delay them.
+//! The backup coordinator's loop that checks that the store still has the objects which new restore points depend on.
+//! It runs separately from the loop that stores the points, so it does not delay them.
+//!
+//! If an object of a base or of its log is lost, the base is *abandoned*, and the coordinator stores a new one.
 //!
 //! # Contract
 //! Continuous backup checks the objects that are new since the last check. `verify.rs` covers the older ones.
@@ -35,14 +37,15 @@ impl Session<'_> {
                 None
             };
             if newest.is_none() {
-                // An earlier failure concerned points that no new one builds on.
+                // Clear any earlier failure, because it concerned points that no new point builds on.
                 self.update_failures(Step::Check, Ok(()));
             }
 
             if (is_for_run || Instant::now() >= due)
                 && let Some(point) = newest
             {
-                // This needs every leader, which is a reason to keep it apart from the points.
+                // Looking for points that a copy of this cluster has stored needs a response from every leader. It is
+                // done in this loop, where a slow leader delays no restore point.
                 drop(self.look_for_copy().await);
                 let earlier = if is_for_run {
                     None
@@ -82,7 +85,8 @@ impl Session<'_> {
             *unreadable_since = Some(since);
             return Err(error.to_string());
         }
-        // The store may have recovered just before the check of the access.
+        // The store works now, but it may have recovered only after the failed check. So check once more before
+        // abandoning the base.
         let Err(error) = self.repository()?.check_point_since(point, earlier).await else {
             return Ok(());
         };

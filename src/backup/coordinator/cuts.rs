@@ -1,6 +1,9 @@
-//! The coordinator's loop that decides what the backup needs next, and takes *cuts*. A cut is the log position of every
-//! group at one instant, found by briefly pausing the writes of all groups together. `log.rs` later stores each cut as
-//! a restore point.
+//! The backup coordinator's loop that decides what the backup needs next, and takes *cuts*. A cut is the log position
+//! of every group at one instant, found by briefly pausing the writes of all groups together. `log.rs` later stores
+//! each cut as a restore point.
+//!
+//! A group is paused while its *gate* is closed. A *run* is one manual or scheduled backup, and a *round* is one pass
+//! of this loop.
 //!
 //! # Contract
 //! A pause lasts for one round trip to the slowest leader (`bristlecone_raft`, `gate.rs`). The coordinator first asks
@@ -37,13 +40,13 @@ const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(250);
 const RETRY: RetryPolicy = RetryPolicy::exponential("backup_point", ROUND_INTERVAL_MIN, Duration::from_secs(16));
 /// How long the first attempt at a cut may pause the groups, on a LAN.
 const FIRST_PAUSE_LIMIT: Duration = Duration::from_millis(100);
-/// Timeout for a release, which includes the proposal in flight and a read barrier.
+/// Timeout for reopening the gates, which includes the proposal in flight and a read barrier.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The results of earlier attempts at a cut.
 #[derive(Debug, Default)]
 struct Misses {
-    /// How often the limit of a pause is doubled, because a leader responded too slowly.
+    /// How many times the limit of a pause is doubled because a leader responded too slowly.
     slow_reports: u32,
     /// The pauses that have failed since the last cut.
     failed_pauses: u32,
@@ -71,7 +74,8 @@ impl Session<'_> {
                 continue;
             }
 
-            // Between runs, the reports only decide whether the log is still worth keeping.
+            // Between runs, the reports only decide whether the log is still worth keeping, so a failure then is not
+            // reported.
             let is_needed = self.read(|catalog| catalog.is_active(&state, self.now()));
             if !self.note(Step::Cut, if is_needed { outcome.map(drop) } else { Ok(()) }) {
                 if misses.failed_pauses > failed_before {
@@ -123,6 +127,7 @@ impl Session<'_> {
         let limit_max = self.agent.settings().gate_timeout();
         let (node, took) = reports.slowest;
         let limit = misses.pause_limit(limit_max, self.agent.context().peers.longest_round_trip());
+        // Pause only if the slowest leader responded within half of the limit.
         if took > limit / 2 {
             if limit < limit_max {
                 // Not a failure: a second round of reports tells a distant leader from one that is about to stall.
@@ -158,7 +163,8 @@ impl Session<'_> {
         Ok(Round::Done)
     }
 
-    /// Abandons a log that costs too much, and starts a new base if one is needed.
+    /// Gives up continuing the current base if its log has become too large or its key is gone, and starts a new base
+    /// if one is needed.
     fn plan(&self, state: &State, reports: &LeaderReports) -> Attempt {
         let now = self.now();
         let positions = reports.positions();
@@ -170,7 +176,8 @@ impl Session<'_> {
             }
             catalog.add_children(&positions);
             let keys = self.agent.context().keys.as_ref();
-            // The operator may no longer have a key that was removed from the file.
+            // The operator may no longer have a key that was removed from the file, so new points must not depend on
+            // that key.
             let is_removed = |id| keys.is_some_and(|keys| keys.encrypting_with(id).is_none());
             if catalog.retired_keys_in_use().any(is_removed) {
                 catalog.break_chain(state, "the key of the last base is no longer in --backup-key-file");
@@ -197,7 +204,8 @@ impl Session<'_> {
     /// Returns whether the newest cut still has every acknowledged write, and records that if so.
     async fn confirm_idle(&self, reports: &LeaderReports) -> Attempt<bool> {
         let is_unchanged = |reports: &LeaderReports| {
-            // The view is only known to be current if this node has passed the meta group's barrier itself.
+            // This node's metadata is known to be current only if this node leads the meta group, and so passes that
+            // group's read barrier itself.
             reports.leader(META_GROUP) == Some(self.agent.context().me)
                 && self.read(|catalog| catalog.is_unchanged(&reports.positions(), self.meta_changes()))
         };
@@ -219,7 +227,7 @@ impl Session<'_> {
         view.index.wrapping_sub(view.backup.revision)
     }
 
-    /// Identifies the read-only hold that every shard enforces, if there is one.
+    /// Returns when the read-only hold began, if there is one and every shard enforces it.
     fn read_only_since(&self) -> Option<UnixNanos> {
         self.agent
             .context()
@@ -270,7 +278,8 @@ impl Session<'_> {
 }
 
 impl Misses {
-    /// Records a cut within `limit`, whose leader reports `took` this long.
+    /// Records a successful cut. If the leaders' reports `took` less than an eighth of `limit`, undoes one doubling of
+    /// the limit.
     fn note_cut(&mut self, took: Duration, limit: Duration) {
         self.failed_pauses = 0;
         self.slow_reports = self.slow_reports.saturating_sub(u32::from(took < limit / 8));

@@ -1,5 +1,6 @@
-//! Asks all members which groups they lead and at which log positions, without pausing any group. The coordinator uses
-//! the reports to prepare a pause, and to choose the nodes that upload.
+//! Asks all members which groups they lead and at which log positions, without pausing any group. The backup
+//! coordinator uses the reports to prepare the brief pause of all groups with which it takes a restore point, and to
+//! choose the nodes that upload.
 //!
 //! # Contract
 //! The reported groups cover every slot exactly once. They may include shards that a split has just created, and that
@@ -62,7 +63,8 @@ impl Session<'_> {
         }
     }
 
-    /// Asks all members, and returns as soon as every group has a leader, so that other members cannot delay it.
+    /// Asks all members, and returns as soon as every group has a leader, so that slow members that lead nothing cannot
+    /// delay the result.
     async fn leader_reports_once(&self, consistency: Consistency) -> Attempt<LeaderReports> {
         let confirm = consistency == Consistency::Linearizable;
         let view = self.agent.context().meta.view();
@@ -100,7 +102,7 @@ impl Session<'_> {
             }
         }
         let missing = wanted.into_iter().find(|id| !groups.contains_key(id));
-        let name = missing.map_or_else(|| "a half of a split shard".to_string(), group_name);
+        let name = missing.map_or_else(|| "a shard that a recent split has created".to_string(), group_name);
         let silent = if silent.is_empty() {
             String::new()
         } else {

@@ -1,6 +1,9 @@
-//! The coordinator's loop that stores restore points. It asks replicas to upload each group's log up to the cuts that
-//! `cuts.rs` has taken, and then stores each cut as a restore point. It also notices if another copy of this cluster
-//! writes to the same backups.
+//! The backup coordinator's loop that stores restore points. It asks replicas to upload each group's log up to the cuts
+//! that `cuts.rs` has taken, and then stores each cut as a restore point. It also notices if another copy of this
+//! cluster writes to the same backups.
+//!
+//! A *cut* is a log position in every group, all from one instant. A *run* is one manual or scheduled backup. A *writer
+//! id* is a random id of one coordinator, which appears in the names of its log segments and in its points.
 
 use bristlecone_engine::metadata::group_name;
 use bristlecone_proto::backup::{BaseProgress, GroupPosition, Point, Reply, ShipLog, ShippedLog, call};
@@ -34,13 +37,15 @@ impl Session<'_> {
                 Ok(())
             };
             let shipped = shipped.and(self.ship_groups().await);
-            // A group that failed may have got far enough for some of the cuts.
+            // Store points even after a failure, because the group that failed may have got far enough for some of the
+            // cuts.
             let stored = self.store_points(&mut unreadable_since).await;
             self.note_upload(Step::Log, shipped.and(stored)).await;
         }
     }
 
-    /// Gives this session its writer id. It is saved before it is used, so later coordinators know it as their own.
+    /// Gives this session its writer id, which is never 0. The id is saved in the metadata before it is used, so that
+    /// later coordinators recognize it as one of this cluster's.
     async fn register_writer(&self) {
         if self.read(Catalog::writer) == 0 {
             let id = (self.agent.context().entropy.next() as u64).max(1);
@@ -50,7 +55,7 @@ impl Session<'_> {
         }
     }
 
-    /// Records it if another copy of this cluster has stored the newest point.
+    /// Checks whether another copy of this cluster has stored the newest point, and if so records that for the status.
     pub(super) async fn look_for_copy(&self) -> Attempt {
         let Some(id) = self.find_foreign_point().await? else {
             return Ok(());
@@ -71,10 +76,11 @@ impl Session<'_> {
         let point = match repository.read_point(&name).await {
             Ok(point) if !point.is_inconsistent => point,
             Err(Error::Store(_) | Error::Refused(_)) => return self.check_own_access().await.map(|()| None),
-            // A recovered point may have uncommitted entries, and an unreadable one must not prevent new backups.
+            // A recovered point may have uncommitted entries, and an unreadable point must not prevent new backups.
             Ok(_) | Err(_) => return Ok(None),
         };
-        // The writers of points before this cluster's newest, or of those from a wrong clock, may have been forgotten.
+        // An unknown writer counts only if the point is newer than this cluster's newest point, and not dated in the
+        // future. This cluster may have forgotten its own writers of other points.
         let is_unknown = self.read(|catalog| {
             let own_newest = catalog.progress().point.as_ref().and_then(|own| own.time);
             own_newest.is_some_and(|time| (nanos(&time)..=self.now()).contains(&name.time))
@@ -83,7 +89,8 @@ impl Session<'_> {
                     .last()
                     .is_some_and(|writer| !catalog.progress().writers.contains(writer))
         });
-        // Confirmed after the read, these positions include the points of all earlier coordinators.
+        // These positions are confirmed after the point was read, so no point of an earlier coordinator of this cluster
+        // can be ahead of them.
         let own = self.leader_reports(Consistency::Linearizable).await?.positions();
         let own_index = |at: &GroupPosition| Some(own.get(&at.extent?.group_id)?.index);
         let is_ahead = point
@@ -126,6 +133,7 @@ impl Session<'_> {
         let target = Some(self.target.clone());
         let writer = self.read(Catalog::writer);
         // A leader that was filled by a snapshot does not have the older entries, which another replica may still have.
+        // So decline its reply, and ask the next replica.
         let accept = |reply: Reply| reply.shipped.filter(|segment| !segment.is_purged);
         self.upload(
             group_id,
@@ -158,7 +166,8 @@ impl Session<'_> {
             let point = self.point_of(&cut, base);
             // A run reports success only if all of its objects are really there.
             if point.ends_run {
-                // This needs every leader, which a point that is already taken must not wait for.
+                // Looking for a copy of the cluster needs a response from every leader. Ignore a failure, so that a
+                // missing leader does not keep the point from being stored.
                 drop(self.look_for_copy().await);
                 let earlier = self.read(|catalog| catalog.checked_for_run(&self.state()).cloned());
                 self.check(&point, earlier.as_ref(), unreadable_since).await?;

@@ -1,12 +1,12 @@
 //! The backup *coordinator*: a background job that decides what to back up and when, and tells the nodes to upload it.
 //! `docs/operate/backup.md` describes backups for operators, and the [crate's header](crate) defines the stored
-//! objects.
+//! objects. A *target* is a backup destination with the id of its encryption key.
 //!
 //! # Contract
-//! The meta group's leader coordinates, and each group's leader uploads its own data ([`crate::agent`]). The
-//! coordinator consists of the loops below. They share a `Catalog` of the progress, and no loop waits for another
-//! loop's calls. So a slow store never lengthens the pause of writes in which a *cut*, a consistent log position of
-//! every group, is taken.
+//! The meta group's leader coordinates, and one replica of each group, normally its leader, uploads the group's data
+//! ([`crate::agent`]). The coordinator consists of the loops below. They share a `Catalog` of the progress, and no loop
+//! waits for another loop's calls. So a slow store never lengthens the pause of writes in which a *cut*, a consistent
+//! log position of every group, is taken.
 //!
 //! | Loop | Work |
 //! | --- | --- |
@@ -47,7 +47,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::access::Uploaders;
+use self::access::FailedUploaders;
 use self::catalog::Catalog;
 use self::leader_reports::Consistency;
 use crate::Repository;
@@ -123,7 +123,7 @@ impl BackupJob {
             target,
             catalog: watch::Sender::new(Catalog::new(state.progress.clone().unwrap_or_default())),
             leaders: Mutex::default(),
-            uploaders: Mutex::default(),
+            failed_uploaders: Mutex::default(),
             failures: Mutex::default(),
         };
 
@@ -153,19 +153,26 @@ struct Session<'a> {
     catalog: watch::Sender<Catalog>,
     /// The node that last reported leading each group.
     leaders: Mutex<BTreeMap<u64, u64>>,
-    uploaders: Mutex<Uploaders>,
+    failed_uploaders: Mutex<FailedUploaders>,
     failures: Mutex<BTreeMap<Step, Failure>>,
 }
 
 /// A part of the work that can fail on its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
+    /// Finding the log position of every group at one instant (`cuts.rs`).
     Cut,
+    /// Storing the log up to a cut, as a restore point (`log.rs`).
     Log,
+    /// Checking that the store still has the objects that new points depend on (`check.rs`).
     Check,
+    /// Storing a full copy of the rows (`base.rs`).
     Base,
+    /// Checking which members can use the store (`access.rs`).
     Access,
+    /// Verifying the stored points (`verify.rs`).
     Verify,
+    /// Deleting expired points (`verify.rs`).
     Prune,
 }
 
@@ -173,8 +180,8 @@ enum Step {
 type Attempt<T = ()> = Result<T, String>;
 
 impl Session<'_> {
-    /// Returns the backup state from the metadata. Use it for the settings: its progress may be older than the
-    /// catalog's.
+    /// Returns the backup state from the metadata. Use it only for the settings, because its progress may be older than
+    /// the catalog's.
     fn state(&self) -> Arc<State> {
         Arc::clone(&self.agent.context().meta.view().backup)
     }

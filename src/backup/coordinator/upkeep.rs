@@ -1,5 +1,5 @@
-//! Three small loops of the coordinator. They save its progress in the metadata, switch to a new encryption key once
-//! all nodes have that key, and publish the status and metrics of backups.
+//! Three small loops of the backup coordinator. They save its progress in the metadata, switch to a new encryption key
+//! once all nodes have that key, and publish the status and metrics of backups.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Session<'_> {
-    /// Returns the error once a save fails, because the catalog may then differ from the metadata.
+    /// Saves the progress whenever it changes. Returns the error once a save fails, because the coordinator's in-memory
+    /// record (the catalog) may then differ from the metadata.
     pub(super) async fn save_progress(&self, mut revision: u64) -> String {
         loop {
             self.until(Catalog::is_dirty).await;
@@ -34,10 +35,11 @@ impl Session<'_> {
         }
     }
 
-    /// Switches to a new key once every member has it first in its key file. That ends the session.
+    /// Switches to a new key once every member has it first in its key file. The switch changes the backup's target, so
+    /// the coordinator then starts a new session.
     pub(super) async fn follow_key(&self) {
         let own_key = self.agent.context().keys.as_ref().map(|keys| keys.id().to_string());
-        // A node's keys do not change while it runs.
+        // A node's keys do not change while it runs, so if this node has no new key now, there is nothing to wait for.
         let Some(key_id) = own_key.filter(|id| *id != self.target.key_id) else {
             return std::future::pending().await;
         };

@@ -1,5 +1,6 @@
-//! The coordinator's loop that lists the stored restore points, verifies them, and deletes (*prunes*) expired ones. One
-//! loop does all three, so they never overlap. To *read back* a base is to download its objects and replay its log.
+//! The backup coordinator's loop that lists the stored restore points, verifies them, and deletes (*prunes*) expired
+//! ones. One loop does all three, so they never overlap. To *read back* a base is to download its objects and replay
+//! its log. A *pass* is one verification or prune.
 //!
 //! # Contract
 //! | When | Checked by listing | Read back |
@@ -16,7 +17,7 @@ use std::time::Duration;
 use bristlecone_engine::metadata::backup::verify_interval;
 use bristlecone_proto::backup::{Gap, Pass, PointSummary, Progress, ReadBack, Verification};
 use bristlecone_proto::time::{nanos, timestamp};
-use bristlecone_runtime::retry::{Retries, RetryPolicy};
+use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_runtime::{Clock, UnixNanos};
 use prost_types::Timestamp;
 use tokio::time::{Instant, sleep};
@@ -26,17 +27,18 @@ use super::{Attempt, Session, Step};
 use crate::{BasePoints, Error, FromStart, Inventory, PointRef, PointSelector, PruneOptions, ReadPositions};
 
 const LIST_INTERVAL: Duration = Duration::from_secs(3_600);
-/// The oldest point is looked for once in this many point intervals.
+/// Once in this many point intervals, the loop checks whether the oldest known point still exists.
 const OLDEST_CHECK_ROUNDS: u64 = 12;
 /// Pruning reads a base back, so it runs only this often, unless the retention is short.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(900);
-/// An older verification or prune starts over, because the objects that it has read may have changed.
+/// A verification or prune that began longer ago than this starts over, because the objects that it has read may have
+/// changed.
 const PASS_AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// A verification reads the damaged bases and two others.
 const POSITIONS_MAX: usize = DAMAGE_MAX + 2;
 
-/// The positions of a pass, in the catalog. Nothing is saved unless the pass has begun.
+/// Saves in the coordinator's progress which groups a pass has read. Nothing is saved unless the pass has begun.
 struct SavedPositions<'a> {
     session: &'a Session<'a>,
     kind: PassKind,
@@ -45,8 +47,8 @@ struct SavedPositions<'a> {
 /// Doubles the pause after each failure of a step, because each attempt may download a whole base.
 #[derive(Default)]
 struct Backoff {
-    /// `None` unless the last attempt failed.
-    retries: Option<Retries>,
+    /// How many consecutive attempts have failed.
+    failures: u32,
     until: Option<Instant>,
 }
 
@@ -76,7 +78,8 @@ impl Session<'_> {
             let is_rescheduled = self.age(self.state().configured) < self.age(progress.pruned);
             let is_prune_due = pruning.is_over()
                 && keep.is_some_and(|keep| is_rescheduled || self.age(progress.pruned) >= PRUNE_INTERVAL.min(keep / 2));
-            // The two take turns. Otherwise frequent bases and new coordinators would keep pruning from ever finishing.
+            // Verification and pruning take turns. Otherwise frequent bases and new coordinators would keep pruning
+            // from ever finishing.
             let is_prunes_turn = is_prune_due
                 && progress
                     .verification
@@ -124,7 +127,8 @@ impl Session<'_> {
             return true;
         };
         let interval = Duration::from_nanos(verify_interval(&self.state()).unsigned_abs());
-        // A store that corrupts every base must not cause one upload after the other.
+        // A store that corrupts every base must not cause one upload after the other. So the delay before a new base is
+        // verified triples with each damaged base.
         let after_new_base = tick.saturating_mul(3_u32.saturating_pow(progress.damage.len() as u32));
         self.age(last.finished)
             >= if last.base_id == newest.base_id {
@@ -188,6 +192,7 @@ impl Session<'_> {
         };
         Ok(Some(
             self.repository()?
+                // The point interval is 0 because it only affects the list of interruptions, which is not used here.
                 .inventory(nanos(&began), 0)
                 .await
                 .map_err(|error| error.to_string())?,
@@ -207,7 +212,8 @@ impl Session<'_> {
         self.update(|catalog| *catalog.pass_mut(kind) = Some(pass));
     }
 
-    /// Lists the points, and records which times they cover. It is damage if `newest` is gone without a successor.
+    /// Lists the points, and records which times they cover. If neither `newest` nor a later point is in the store,
+    /// records that as damage.
     async fn take_inventory(&self, newest: &PointSummary) -> Attempt<Inventory> {
         let until = newest.time.as_ref().map_or(0, nanos).max(self.now());
         let interval = self.agent.settings().point_interval_ms.saturating_mul(1_000_000);
@@ -233,7 +239,8 @@ impl Session<'_> {
             self.update(|catalog| catalog.note_damage(&newest.base_id, gap, &self.state(), self.now()));
         }
         for damage in self.read(|catalog| catalog.progress().damage.clone()) {
-            // Keep it for a while even if its points are gone, or their deletion would never raise an alert.
+            // Keep the record of the damage for a while even if the base's points are gone. Otherwise their deletion
+            // would never raise an alert.
             let is_gone = damage.base_id != newest.base_id && !inventory.bases.contains_key(&damage.base_id);
             if is_gone && self.age(damage.found) >= LIST_INTERVAL {
                 self.update(|catalog| catalog.clear_damage(&damage.base_id));
@@ -253,11 +260,11 @@ impl Session<'_> {
         };
         let positions: &dyn ReadPositions = match repository.check_stored_point(last).await {
             Ok(()) if !must_read => return Ok(None),
-            // The operator may still have the key of an older base.
+            // A missing key is not damage: the operator may keep the key of an older base elsewhere.
             Err(Error::Key(_)) => return Ok(None),
             Err(error @ Error::Store(_)) => return Err(error.to_string()),
             Ok(()) => &saved,
-            // The fault may be in a group that was intact when it was read.
+            // Read all groups again, because the fault may be in a group that was intact when it was read.
             Err(_) => &FromStart,
         };
         let (limits, _charge) = self.agent.read_limits();
@@ -310,7 +317,7 @@ impl Session<'_> {
         if began.is_none() {
             self.begin_pass(PassKind::Prune, now);
         }
-        // An unfinished prune keeps its cutoff, and so the point that it was reading.
+        // An unfinished prune keeps its cutoff, so that it continues with the point that it was reading.
         let began = began.as_ref().map_or(now, nanos);
         let keep = keep.saturating_add(Duration::from_nanos(now.saturating_sub(began).max(0).unsigned_abs()));
         let positions = SavedPositions {
@@ -332,7 +339,8 @@ impl Session<'_> {
         let mut view = self.agent.context().meta.watch();
         let pruned = tokio::select! {
             biased;
-            // The points around a takeover are the only record of the writes that it lost.
+            // The points around a takeover are the only record of the writes that the takeover lost, so stop pruning
+            // once this cluster is replaced.
             () = async { drop(view.wait_for(|view| view.replaced_by().is_some()).await) } => return Ok(()),
             // An operator who corrects the retention must not have to wait for the deletion to finish.
             () = self.until_state(|state| state.schedule != schedule) => {
@@ -360,7 +368,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// A time in the future is from a wrong clock, and must not suspend the schedule.
+    /// Returns the distance between `time` and now, or the maximum for `None`. A time in the future also counts as old,
+    /// because it is from a wrong clock, and must not suspend the schedule.
     fn age(&self, time: Option<Timestamp>) -> Duration {
         time.map_or(Duration::MAX, |time| {
             Duration::from_nanos(self.now().abs_diff(nanos(&time)))
@@ -405,8 +414,10 @@ impl Backoff {
             *self = Self::default();
             return;
         }
+
+        // The policy is built for each failure, because `first_pause` comes from a setting that may change.
         let policy = RetryPolicy::exponential("backup_upkeep", first_pause, RETRY_PAUSE_MAX);
-        let retries = self.retries.get_or_insert_with(|| policy.begin());
-        self.until = Some(Instant::now() + retries.next_pause());
+        self.failures = self.failures.saturating_add(1);
+        self.until = Some(Instant::now() + policy.pause_after(self.failures));
     }
 }

@@ -253,6 +253,11 @@ async fn a_missing_required_field_is_named_and_nothing_is_written() {
     let error = source.repository.put_point(&point).await.unwrap_err();
     assert!(error.to_string().contains("GroupPosition.extent"), "{error}");
 
+    let mut point = source.current_point(&base);
+    point.groups[0].cursor = None;
+    let error = source.repository.put_point(&point).await.unwrap_err();
+    assert!(error.to_string().contains("GroupPosition.cursor"), "{error}");
+
     let error = source
         .repository
         .put_takeover(&UnwrittenTakeover::default())

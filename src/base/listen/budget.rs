@@ -1,4 +1,6 @@
 //! Divides the process's limit on open files (`RLIMIT_NOFILE`) among storage and the ports.
+//!
+//! A node checks the budget at startup, and sizes RocksDB and each port's connection pool from it.
 
 use std::sync::LazyLock;
 
@@ -10,7 +12,8 @@ pub const LIMIT_MIN: usize = 256;
 pub const LIMIT_ADVISED: usize = 4_096;
 /// Descriptors for standard streams, the runtime, listeners, the directory lock, configuration files and name lookups.
 const BASE: usize = 24;
-/// RocksDB rounds its table cache up to a multiple of its number of shards.
+/// RocksDB rounds its table cache up to a multiple of the number of the cache's partitions, which it calls shards. So
+/// the store's share is rounded down to such a multiple.
 const TABLE_CACHE_SHARDS: usize = 64;
 
 /// The shares of the limit, in file descriptors.
@@ -42,8 +45,10 @@ impl FileBudget {
     }
 
     fn of(limit: usize) -> Self {
-        // A smaller limit is rejected by `check`.
+        // `check` rejects a smaller limit later. Until then, compute with the minimum, so that the subtraction below
+        // cannot underflow.
         let total = limit.max(LIMIT_MIN);
+        // A quarter of a small limit, up to 512 files, or an eighth of a large one.
         let store = (total / 4).min(512).max(total / 8).min(16_384) / TABLE_CACHE_SHARDS * TABLE_CACHE_SHARDS;
         let storage_reserve = (total / 6).min(4_096);
         let peer_reserve = (total / 16).min(2_048);

@@ -17,8 +17,8 @@ pub use address::host_of;
 pub use budget::{FileBudget, LIMIT_ADVISED as OPEN_FILES_ADVISED, LIMIT_MIN as OPEN_FILES_MIN};
 pub use pool::{Pool, Slot, State, Usage};
 
-/// Connections that may wait to be accepted. The default of 128 overflows when all clients of a stopping node reconnect
-/// at once, and each dropped SYN costs a second. The kernel caps this at `net.core.somaxconn`.
+/// Connections that may wait to be accepted. A backlog of the default size, 128, overflows when all clients of a
+/// stopping node reconnect at once, and each dropped SYN costs a second. The kernel caps this at `net.core.somaxconn`.
 const BACKLOG: i32 = 4_096;
 
 /// Listens on `address`.

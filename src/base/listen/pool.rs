@@ -1,5 +1,9 @@
 //! Limits the connections of one port, and evicts idle ones at the limit.
 //!
+//! Each listener calls [`Pool::admit`] for a new connection, and reports the connection's state through its [`Usage`].
+//! A *slot* here is a connection's place in the pool, and is unrelated to a shard's slots. A connection is *silent* if
+//! its client has sent nothing.
+//!
 //! # Contract
 //! - A full pool evicts a connection that is not [`State::Busy`]. Connections that were never used are evicted first,
 //!   so a flood of silent connections displaces only itself.
@@ -25,7 +29,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const PROTECTED_AGE: Duration = Duration::from_millis(20);
 /// A connection that is still unused at this age is evicted before any other.
 const STALE_AGE: Duration = Duration::from_secs(1);
-/// In a full pool, an owner may hold this many connections for each that is not busy.
+/// In a full pool, an owner may hold this many connections for each slot that is not busy. That gives the seven eighths
+/// of the contract.
 const HELD_PER_SPARE: usize = 7;
 /// Minimum interval between a pool's warnings.
 const WARN_INTERVAL: Duration = Duration::from_secs(10);
@@ -186,6 +191,8 @@ impl Pool {
         let mut oldest_handshaking = None;
         let mut handshaking = 0;
         let mut longest_idle: Option<(Instant, &Arc<Entry>)> = None;
+        // Unused or handshaking connections are evicted first if they fill over a quarter of the pool, or if the oldest
+        // of them is stale.
         let must_yield = |oldest: &Entry, count: usize| count > self.0.limit / 4 || now - oldest.accepted >= STALE_AGE;
         for entry in table.open.values() {
             let state = *entry.state.lock();
@@ -290,7 +297,7 @@ impl Usage {
         self.0.id
     }
 
-    /// Has the connection closed.
+    /// Evicts the connection, which makes [`Slot::run`] return.
     pub fn evict(&self) {
         self.0.evict.notify_one();
     }

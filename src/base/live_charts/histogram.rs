@@ -1,5 +1,7 @@
 //! Latency histograms with fixed buckets, which can be added up across nodes and intervals.
 //!
+//! The live charts use them for request and commit latencies.
+//!
 //! # Contract
 //! The first bucket ends at 64 µs. Above it, each doubling has four buckets of equal width, so a percentile is off by
 //! at most a quarter. The last bucket ends at 268 s, and also counts anything longer. Nodes exchange the counts by
@@ -12,6 +14,7 @@ use bristlecone_proto::admin::Percentiles;
 
 /// The first bucket ends at 2 to this power, in microseconds.
 const FIRST_EXPONENT: u32 = 6;
+/// The first bucket, and four for each of 22 doublings.
 const BUCKETS: usize = 89;
 
 /// Counts latencies without a lock.
@@ -79,6 +82,7 @@ fn bucket_of(micros: u64) -> usize {
     let Some(exponent) = micros.checked_ilog2().filter(|exponent| *exponent >= FIRST_EXPONENT) else {
         return 0;
     };
+    // The two bits below the highest set bit select the quarter of the doubling.
     let quarter = (micros >> (exponent - 2)) & 3;
     (1 + (exponent - FIRST_EXPONENT) as usize * 4 + quarter as usize).min(BUCKETS - 1)
 }

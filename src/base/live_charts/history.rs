@@ -1,6 +1,9 @@
 //! Merges the activity samples of all members into the points of the live charts. The node that serves a chart keeps a
 //! copy of each member's samples, with their times converted to its own monotonic clock.
 //!
+//! A *point* here is one two-second interval of a chart. A node keeps its own samples in a *ring* of fixed size
+//! (`mod.rs`).
+//!
 //! # Contract
 //! Nodes take their samples at different moments. So a sample is divided among the points that it overlaps, and a
 //! node's rate is its share of the counts divided by the time that its samples cover. A node that covers too little of
@@ -102,7 +105,8 @@ impl History {
     pub fn points(&self, asked: Instant, wall: UnixNanos, since: UnixNanos) -> Vec<StatisticsPoint> {
         let wall_ms = wall / NANOS_PER_MS;
         let to_wall = wall_ms - self.millis_at(asked);
-        // Point `n` covers the time from `n * POINT_MS`. A later point would omit nodes whose sample is not due yet.
+        // Point `n` covers the time from `n * POINT_MS`. Stop two points before the current one, because a later point
+        // would omit the nodes whose next sample is not due yet.
         let last = wall_ms.div_euclid(POINT_MS) - 2;
         let first = (since / NANOS_PER_MS).max(wall_ms - WINDOW_MS).div_euclid(POINT_MS);
         let mut points: BTreeMap<i64, PointSums> = BTreeMap::new();

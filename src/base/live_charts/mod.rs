@@ -1,5 +1,8 @@
 //! Keeps the last 15 minutes of a node's activity, for live charts that need no monitoring system.
 //!
+//! The API's handlers and the shards record their activity in the node's [`Statistics`], and the web console shows the
+//! charts.
+//!
 //! # Contract
 //! Calls and commits update relaxed atomic counters. Every two seconds, the counters are moved into a sample in a ring
 //! of fixed size. Samples hold counts and monotonic times, so neither a restart nor a step of the wall clock can
@@ -56,7 +59,7 @@ pub struct CallRecord {
     started: Option<Instant>,
 }
 
-/// The workflow runs that a batch starts and closes.
+/// The workflow runs that one of a shard's batches starts and closes.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct RunCounts {
     started: u64,
@@ -185,7 +188,7 @@ impl CallRecord {
     pub fn finish(self, failure: Option<i32>) {
         let is_error = match failure {
             Some(code::RESOURCE_EXHAUSTED | code::INTERNAL | code::UNAVAILABLE | code::DATA_LOSS) => true,
-            // A long poll may wait for a worker until its deadline.
+            // A long poll may wait for a worker until its deadline, so only other calls count as errors.
             Some(code::DEADLINE_EXCEEDED) => self.started.is_some(),
             _ => false,
         };

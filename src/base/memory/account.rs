@@ -2,9 +2,9 @@
 //! and divides it fairly among *tenants*. Depending on the account, a tenant is a namespace, a connection or a shard.
 //!
 //! # Contract
-//! A tenant may hold a fraction of what the other tenants leave free, so no tenant gets everything and a new tenant is
-//! always admitted. Large and long-lived charges may not use the last part of an account, which is thereby reserved for
-//! small requests and completions. [`Priority`] determines both the fraction and the size of that reserve.
+//! A tenant may hold a fraction of what the other tenants leave free, so no single tenant can fill the account and shut
+//! out a new tenant. Large and long-lived charges may not use the last part of an account, which is thereby reserved
+//! for small requests and completions. [`Priority`] determines both the fraction and the size of that reserve.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -82,6 +82,7 @@ pub struct Account(Arc<Inner>);
 struct Inner {
     name: &'static str,
     capacity: usize,
+    /// Whether the process is close to its memory limit. Large charges are then rejected, except for completions.
     pressure: Arc<AtomicBool>,
     usage: Mutex<Usage>,
 }

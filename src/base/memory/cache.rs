@@ -1,5 +1,8 @@
 //! Limits the memory of caches that change too often to be charged entry by entry.
 //!
+//! A cache's *owner*, such as a shard or the node's brokers, holds a [`CacheShare`] of one account of the memory
+//! budget.
+//!
 //! # Contract
 //! Whenever a cache grows, its owner reports an upper bound on the added bytes, which takes no lock. Once the reported
 //! bytes exceed an allowance (the *headroom*), the owner measures the whole cache and evicts any excess. The headroom

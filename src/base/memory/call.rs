@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::{Budget, Charge, Exhausted, Tenant};
 
-/// A response up to this size is never rejected, because admission checked that such a response would fit.
+/// A response up to this size is never rejected, because [`assign`] has checked that such a response would fit.
 const RESPONSE_BYTES_ASSURED: usize = 32 << 10;
 
 tokio::task_local! {

@@ -47,7 +47,7 @@ pub struct Budget {
     pub plan: Plan,
     /// Request bodies that are still arriving, charged per connection.
     pub uploads: Account,
-    /// Decoded requests of clients and of other nodes, mailboxes, waiters and parked polls, charged per namespace.
+    /// Decoded requests of clients and of other nodes, mailboxes, and waiting calls and polls, charged per namespace.
     pub requests: Account,
     /// Results of reads, and responses and tasks that are not sent yet, charged per namespace.
     pub responses: Account,
@@ -61,7 +61,7 @@ pub struct Budget {
     pub backlogs: Account,
     /// The task queues that this node brokers.
     pub brokers: Account,
-    /// Deadlines of the next minute, charged per shard.
+    /// The entities' deadlines that are due in the next minute, charged per shard.
     pub deadlines: Account,
     /// Histories and visibility records on their way to an archive, charged per archival URI.
     pub archival: Account,

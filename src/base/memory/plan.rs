@@ -1,4 +1,7 @@
 //! Divides a node's memory limit (`--memory-limit`) among storage and the accounts of the memory budget.
+//!
+//! A node computes its [`Plan`] at startup. An *account* tracks one kind of memory use, and rejects work beyond its
+//! capacity (`account.rs`).
 
 use super::percent;
 
@@ -72,6 +75,7 @@ impl Plan {
     /// Returns the lowest memory limit under which the largest request still fits into its accounts, if the payload
     /// limit is `extra_bytes` above its default. It grows from 256 MiB for 2 MiB payloads to 1 GiB for 16 MiB.
     pub fn limit_for_payloads(extra_bytes: usize) -> usize {
+        // 14 MiB more of payload need 768 MiB more of memory.
         LIMIT_MIN + extra_bytes / 14 * 768
     }
 
@@ -84,12 +88,13 @@ impl Plan {
     }
 
     fn divide(limit: usize) -> Self {
+        // Each share is a percentage of what the idle node leaves.
         let share = |share| percent(limit - BASE, share);
         let log = share(5).min(64 * MIB);
         let replication = share(4).min(256 * MIB);
         // Capped, because all worker heartbeats of a namespace are sent between nodes in a single frame.
         let workers = share(1).min(64 * MIB);
-        // Capped, because measuring these caches takes time linear in their size.
+        // For `backlogs` and `brokers`. Capped, because measuring these caches takes time linear in their size.
         let queues = share(3).min(256 * MIB);
         Self {
             limit,
@@ -118,7 +123,8 @@ impl Plan {
         (self.store / 3).min(128 * MIB)
     }
 
-    /// Returns the most bytes in flight to one follower of one group, assuming a leader of four three-replica groups.
+    /// Returns the most bytes in flight to one follower of one group, assuming that the node leads four groups with two
+    /// followers each.
     pub fn append_window(&self) -> usize {
         self.replication / 8
     }
@@ -128,7 +134,7 @@ impl Plan {
         self.connections / (CONNECTION_BYTES + if has_tls { TLS_BYTES } else { 0 })
     }
 
-    /// Returns the maximum number of concurrent history page reads.
+    /// Returns the maximum number of concurrent history page reads: one for each 128 MiB of the limit, from 4 to 64.
     pub(super) fn history_reads(&self) -> usize {
         (self.limit / (128 * MIB)).clamp(4, 64)
     }

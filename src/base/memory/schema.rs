@@ -1,5 +1,5 @@
-//! The protobuf schema that is used to check encoded requests and to estimate their decoded size (`weigh.rs`). It lists
-//! the fields of each message type, and the heap bytes that each field allocates.
+//! The protobuf schema that is used to check encoded requests (`shape.rs`) and to estimate their decoded size
+//! (`weigh.rs`). It lists the fields of each message type, and the heap bytes that each field allocates.
 //!
 //! # Contract
 //! Sizes are computed from the descriptors and follow the layout of the generated structs closely; tests compare them.
@@ -32,7 +32,7 @@ pub struct Schema {
 /// One message type.
 #[derive(Debug, Default)]
 pub struct Shape {
-    /// For a nested type this includes the enclosing types.
+    /// The protobuf package. For a nested type, it includes the enclosing types.
     package: String,
     pub name: String,
     /// The position in the schema, for [`Schema::shape`].
@@ -127,7 +127,7 @@ impl Schema {
 impl Shape {
     /// Looks up a field by number.
     pub fn field(&self, number: u32) -> Option<&Field> {
-        // Most types number their fields from 1 without gaps.
+        // Most types number their fields from 1 without gaps, so try that position before searching.
         let direct = self
             .fields
             .get((number as usize).wrapping_sub(1))
@@ -196,6 +196,7 @@ impl<'a> Types<'a> {
         let repeated = field.label() == Label::Repeated;
         let size = self.element_size(field);
         let (first_bytes, next_bytes) = match (repeated, is_map) {
+            // A map's nodes may be half empty, so each further entry counts twice.
             (true, true) => (MAP_NODE_CAPACITY * size, 2 * size),
             (true, false) => (VEC_FIRST_CAPACITY * size, size),
             (false, _) if is_boxed => (size, 0),
@@ -228,7 +229,8 @@ impl<'a> Types<'a> {
         let Some(message) = self.messages.get(&key).copied() else {
             return 0;
         };
-        // A type that contains itself does so through a pointer.
+        // A type that contains itself does so through a pointer, so use a pointer's size while its own size is being
+        // computed.
         self.sizes.insert(key.clone(), size_of::<usize>());
         let mut size = 0;
         let mut oneofs = BTreeMap::<i32, usize>::new();

@@ -30,9 +30,11 @@ use super::schema::{Content, Field, Role, SCHEMA, Shape};
 
 /// Maximum estimated size of a decoded request. It fits more commands than the history event limit allows.
 pub const DECODED_BYTES_MAX: usize = 64 << 20;
-/// The same for a message inside opaque bytes. Those are decoded outside of any call, so no account is charged.
+/// Maximum estimated size of a decoded message that was sent inside opaque bytes, such as a payload. Those messages are
+/// decoded outside of any call, so no account of the memory budget is charged.
 const NESTED_BYTES_MAX: usize = 8 << 20;
-/// Its holder pays for its encoded size, so it may take only this much more than four times that.
+/// Only the encoded size of such a message has been charged, so its decoded size is also limited to four times the
+/// encoded size plus this.
 const NESTED_EXTRA_BYTES_MAX: usize = 256 << 10;
 /// Maximum length of a failure's chain of causes. The cause at this depth is replaced with a note.
 const CAUSES_MAX: usize = 64;

@@ -1,8 +1,12 @@
 //! Measures clock skew between nodes, and provides the time that shards use.
 //!
+//! Nodes exchange their clocks in heartbeats, which also carry each node's scheduling delay and free disk space, so
+//! [`Clocks`] reports those too. A "step" here is a jump of the wall clock, not a step of the state machine.
+//!
 //! # Contract
 //! Every node broadcasts its wall clock in a heartbeat, twice a second. A node whose clock is more than 500 ms from the
-//! median must not lead, because its timers would fire early or late. Network delay can only make a peer's clock look
+//! median must not lead, because its timers would fire early or late. (A clock that only seems to be ahead because
+//! heartbeats are late is tolerated; see [`Clocks::excessive_skew`].) Network delay can only make a peer's clock look
 //! slow, never fast. The best estimate of a peer's clock is therefore the latest time that any of its recent heartbeats
 //! implies. For a distant peer, half of the fastest round trip is added to a heartbeat's time before it is recorded.
 //!
@@ -63,6 +67,7 @@ struct PeerHeartbeat {
     at: Instant,
     wall: i64,
     declines_leadership: bool,
+    /// The peer's recent peak delay in getting CPU or disk time.
     late: Duration,
     is_too_slow: bool,
     room: Room,
@@ -351,6 +356,7 @@ impl Clocks {
             return None;
         }
 
+        // This node's own clock.
         offsets.push(0);
         offsets.sort_unstable();
         // With an even count, use the middle value nearer to ours: two nodes cannot determine which one is wrong.

@@ -1,5 +1,8 @@
 //! Monitors free disk space, so that work stops before the disk is full.
 //!
+//! The reconciler calls [`Disk::check`] periodically (`src/node/reconciler/space.rs`). To *shed load* is to reject new
+//! work.
+//!
 //! # Contract
 //! A node keeps a *reserve* of 5 % or 1 GiB, whichever is less, beyond the space that its flushes and compactions need.
 //! Work stops in stages as the free space ([`Room`]) shrinks.
@@ -19,6 +22,7 @@ use parking_lot::Mutex;
 
 use super::growth::Growth;
 
+/// The largest reserve.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 const MIB: u64 = 1 << 20;
 /// The ballast grows in steps of this size. It takes at most a sixteenth of the disk, in whole MiB.
@@ -34,7 +38,7 @@ pub struct Room(pub u32);
 impl Room {
     /// No work is affected. More room than this is not measured.
     pub const AMPLE: Self = Self(400);
-    /// Below this, a namespace with more than an even share starts no new work.
+    /// Below this, a namespace that stores more than an even share of the data starts no new work.
     pub const FOR_NEW_WORK_ABOVE_SHARE: Self = Self(300);
     /// Below this, such a namespace's runs stop growing.
     pub const FOR_RUNNING_WORK_ABOVE_SHARE: Self = Self(200);
@@ -74,7 +78,7 @@ pub struct Disk {
 struct Measurement {
     used: u64,
     space: Space,
-    /// The free bytes that are needed for the ballast, flushes and compactions, and the others.
+    /// The free bytes that the ballast, flushes and compactions need. `available` is the rest of the free bytes.
     working: u64,
     available: u64,
 }
@@ -101,7 +105,8 @@ impl Disk {
         let Some((dir, space)) = self.measure() else {
             return true;
         };
-        // The ballast's last part goes only if this start needs it, because the next one may.
+        // Shrink the ballast first. Delete its last part only if this start needs the space, because a later start may
+        // need it.
         let is_short = |bytes| self.measure().is_some_and(|(_, space)| space.free < bytes);
         if is_short(ballast_bytes(space, 0)) && self.ballast(dir).is_some_and(|held| held > BALLAST_BYTES_KEPT) {
             drop(self.shrink_ballast(dir));
@@ -115,7 +120,7 @@ impl Disk {
     }
 
     /// Measures the disk, on which the state store has this `usage`, and returns the reason to shed load, if any. A
-    /// node that is already `shedding` needs a little more room to stop. May block.
+    /// node that is already `shedding` needs a little more room before it stops shedding. May block.
     pub fn check(&self, usage: Usage, shedding: bool) -> Option<String> {
         self.last.lock().used = usage.disk;
         let (dir, space) = self.measure()?;
@@ -158,8 +163,9 @@ impl Disk {
         Room(u32::try_from(percent).unwrap_or(u32::MAX)).min(Room::AMPLE)
     }
 
-    /// Returns the time until the next check, in which writes cannot use up the room. `is_any_short` says whether some
-    /// shard is running out of room, if only on other nodes.
+    /// Returns the time until the next check: one millisecond for each available MiB, from 100 ms to 2 s, so that
+    /// writes cannot use up the space in between. It is the minimum if `is_any_short`, meaning that some shard is
+    /// running out of room, even if only on other nodes.
     pub fn check_interval(&self, is_any_short: bool) -> Duration {
         let mebibytes = if is_any_short {
             0
@@ -186,19 +192,21 @@ impl Disk {
     }
 
     /// Shrinks, restores or grows the ballast, for a store whose flushes and compactions need `store_needs` bytes.
-    /// Returns how many of the bytes that were free in `space` belong to it.
+    /// Returns how many of the bytes that were free in `space` belong to the ballast, because it is smaller than it
+    /// should be.
     fn adjust_ballast(&self, dir: &Path, space: Space, store_needs: u64) -> u64 {
         let Some(held) = self.ballast(dir) else { return 0 };
         let least = ballast_bytes(space, 0);
         let grown = ballast_bytes(space, store_needs);
-        // Growing must not stop any work.
+        // Grow the ballast only if the disk still has ample room afterwards, so that growing stops no work.
         let may_grow = space.free > Room::AMPLE.free_bytes(space.total, store_needs + grown);
         let path = dir.join("ballast");
         let whole = if may_grow { grown } else { least };
         let resized: io::Result<()> = if held > BALLAST_BYTES_KEPT && space.free < free_min(space) / 4 {
             self.shrink_ballast(dir)
         } else if held < whole && space.free > free_min(space) + whole {
-            // A partly allocated file would later be mistaken for somebody else's.
+            // If the allocation fails, restore the old size. `Disk::ballast` would mistake a partly allocated file for
+            // somebody else's.
             let file = self
                 .vfs
                 .open(&path, if held == 0 { Open::Create } else { Open::Existing });
@@ -219,7 +227,8 @@ impl Disk {
             .truncate(BALLAST_BYTES_KEPT)
     }
 
-    /// Returns the size of the ballast, or `None` if another file has its name.
+    /// Returns the size of the ballast, or `None` if the file of that name is not ours. A ballast is always a whole
+    /// number of MiB.
     fn ballast(&self, dir: &Path) -> Option<u64> {
         match self.vfs.file_type(&dir.join("ballast")).ok()? {
             None => Some(0),
@@ -229,7 +238,7 @@ impl Disk {
     }
 }
 
-/// Returns the size of a node's reserve, in bytes.
+/// Returns the size of a node's reserve in bytes: 5 % of the disk, but at most 1 GiB.
 pub fn free_min(space: Space) -> u64 {
     (space.total / 20).min(FREE_BYTES_MIN)
 }

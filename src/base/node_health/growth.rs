@@ -1,5 +1,7 @@
 //! Predicts when a disk will be full, from measurements of its free space over the last day at most.
 //!
+//! `Disk::check` records each measurement here, and the node's status reports the prediction.
+//!
 //! # Contract
 //! Measurements are grouped into periods. Each period keeps only its highest free space, so the temporary files of
 //! compactions and snapshots do not count. Usage must have grown in both halves of the history, and the slower rate is
@@ -11,11 +13,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The periods double in length whenever there are [`PERIODS_MAX`] of them, until those cover a day.
+/// The length of a period starts at `PERIOD_MIN`, which is `PERIOD_MAX` / 64. It doubles whenever there are
+/// [`PERIODS_MAX`] periods, until they cover a day.
 const PERIOD_MIN: Duration = Duration::from_millis(28_125);
 const PERIOD_MAX: Duration = Duration::from_secs(1_800);
+/// There is no prediction with fewer complete periods than this.
 const PERIODS_MIN: usize = 5;
 const PERIODS_MAX: usize = 48;
+/// A prediction looks ahead at most this many times the length of the history.
 const REACH_FACTOR: u32 = 100;
 
 /// The history of a disk's free space.
@@ -65,6 +70,7 @@ impl Growth {
         let used = |from: usize| self.periods.get(from)?.checked_sub(*self.periods.get(from + half)?);
         let used = used(0)?.min(used(last - half)?);
         let half_time = self.period() * u32::try_from(half).ok()?;
+        // The time left, in units of half the history.
         let halves = self.current?.1 as f64 / used as f64;
         (halves <= f64::from(2 * REACH_FACTOR)).then(|| half_time.mul_f64(halves))
     }

@@ -1,6 +1,9 @@
 //! Node health: readiness, quorums, load shedding, clock skew, stalls and free disk space.
 //!
-//! These types only hold state. The node's background tasks update them, and the other layers read them.
+//! These types start no tasks of their own. The node's background tasks update them, and the other layers read them.
+//!
+//! A node *sheds load*, meaning that it rejects new work, while its disk is nearly full. It is *stalled* if it is short
+//! of CPU or disk time while its peers are not.
 
 pub mod clocks;
 mod disk;
@@ -35,6 +38,7 @@ pub struct Health {
     is_promotable: AtomicBool,
     /// Whether the local metadata has caught up with the cluster since this process started.
     caught_up: AtomicBool,
+    /// Why the disk counts as full. Empty if it does not.
     shedding: Mutex<String>,
     is_disk_full: AtomicBool,
     /// Whether some shard has a quorum with disk space for new workflows, even if this node has none.
@@ -244,7 +248,8 @@ impl Health {
         self.has_room_elsewhere.store(has_room, Ordering::Relaxed);
     }
 
-    /// Returns whether new workflows are rejected without asking their shards, because none has disk space.
+    /// Returns whether new workflows are rejected without asking their shards, because no shard has a quorum with disk
+    /// space.
     pub fn rejects_starts(&self) -> bool {
         self.is_disk_full() && !self.has_room_elsewhere.load(Ordering::Relaxed)
     }

@@ -102,7 +102,8 @@ pub struct Redundancy {
     pub failures_tolerated: Option<usize>,
 }
 
-/// The groups that have no quorum as far as this node can tell, each with a description. Cheap to clone.
+/// The groups that have no quorum as far as this node can tell, each with a description for error messages. Calls check
+/// it so that they fail immediately instead of waiting for their deadlines. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub struct LostQuorums {
     groups: Arc<watch::Sender<BTreeMap<u64, String>>>,
@@ -111,6 +112,7 @@ pub struct LostQuorums {
 impl Redundancy {
     /// Assesses a group from one replica's report. A voter is live if it `responds`, unless that report says otherwise.
     pub fn of_group(status: &GroupStatus, responds: impl Fn(u64) -> bool) -> Self {
+        // The replica's own log position is unknown, so pass 0 and rely on the report.
         let is_live = |node| responds(node) && ReplicaState::seen_by_leader(status, node, 0).is_live();
         Self::of_voters(&voter_sets(status), is_live)
     }
@@ -173,7 +175,7 @@ impl LostQuorums {
             Some(description) => Err(reply::caused_by(
                 Cause::QuorumLost,
                 format!(
-                    "{description}; start the nodes that are down, or use another node if this one is cut \
+                    "{description}; start the nodes that are down, or use another node if this node is cut \
                      off{OPEN_OUTCOME}"
                 ),
             )),

@@ -1,4 +1,5 @@
-//! Stops the node when a read finds corrupt data. It then repairs itself if it can (`node/recovery/repair`).
+//! Stops the node when a read of the state store finds corrupt data. The node then repairs itself if it can
+//! (`src/node/recovery/repair`).
 
 use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::state::Error;
@@ -21,6 +22,7 @@ impl ReadFailures {
     pub fn report(&self, error: &Error) {
         tracing::error!(%error, "failed to read the state store");
         if matches!(error, Error::Corrupt { .. }) {
+            // If the node can repair itself, `repair::after_failure` replaces this advice.
             let reason = format!("{error}: remove this node and join with an empty data directory");
             // The receiver is gone if the node is already stopping.
             drop(self.fatal.send(FatalError::other(reason)));

@@ -1,5 +1,8 @@
 //! The status of a node's self-repair, for status reports and metrics. It includes *disputes*: differences between the
 //! replicas of a shard for which no majority shows which replica is right.
+//!
+//! *Self-repair* rebuilds a node's damaged replicas from those of other nodes. A *divergence* is a difference in which
+//! this node's replica is in the minority, and so needs a repair.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +54,7 @@ impl RepairState {
         std::mem::replace(&mut self.inner.lock().progress, progress.to_string()) != progress
     }
 
-    /// Records the number of the node's current start.
+    /// Records the node's *incarnation*: the number of its current start.
     pub fn set_incarnation(&self, incarnation: u64) {
         self.inner.lock().incarnation = incarnation;
     }
@@ -84,8 +87,8 @@ impl RepairState {
         self.inner.lock().add_dispute(group_id, range);
     }
 
-    /// Divides the disputes of the shards in `owners` among those that have their keys, so that a dispute follows its
-    /// rows through a split.
+    /// `owners` gives each shard's current key range. Reassigns the disputes of those shards to the shards that now
+    /// have the disputed keys, so that a dispute follows its rows through a split.
     pub fn reassign_disputes(&self, owners: &[(u64, KeyRange)]) {
         let mut inner = self.inner.lock();
         let is_shard = |group_id: &u64, _: &mut KeyRange| owners.iter().any(|(owner, _)| owner == group_id);

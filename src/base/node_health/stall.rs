@@ -1,5 +1,8 @@
 //! Detects when this process is starved of CPU or disk time.
 //!
+//! The reconciler records the samples (`src/node/reconciler/mod.rs`), and the nodes exchange their delays in heartbeats
+//! (`clocks.rs`).
+//!
 //! # Contract
 //! Four times a second, a task records how late it was woken or how long a write has been waiting for the disk,
 //! whichever is greater. A node that is consistently late while its peers are not is stalled, for example by a
@@ -20,22 +23,26 @@ use tokio::time::Instant;
 
 /// Interval between samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// With this usual delay, a node may not respond within a lease.
+/// A node whose [`StallDetector::usual_delay`] is at least this long might fail to respond within a lease, so a quorum
+/// cannot depend on it.
 pub const DELAY_MAX: Duration = Duration::from_millis(250);
 /// A write to the state store may wait this long for its buffer, as it does under heavy load, without counting as late.
 pub const STORE_WAIT_MAX: Duration = Duration::from_millis(500);
-/// A disk hangs if a sync of the log takes this long, or a write to the state store, which also waits for compactions.
+/// A disk counts as hung if a sync of the log takes this long.
 pub const LOG_HUNG_AFTER: Duration = Duration::from_secs(5);
-/// See [`LOG_HUNG_AFTER`].
+/// A disk also counts as hung if a write to the state store takes this long. It is longer than [`LOG_HUNG_AFTER`],
+/// because such a write also waits for compactions.
 pub const STORE_HUNG_AFTER: Duration = Duration::from_secs(30);
 /// Number of samples in the sliding window, which covers five seconds.
 const WINDOW_SAMPLES: usize = 20;
 /// A node is stalled if its median delay is at least `DELAY_MIN` and at least `PEER_FACTOR` times that of its peers.
 pub const DELAY_MIN: Duration = Duration::from_millis(30);
 const PEER_FACTOR: u32 = 4;
-/// The factor if the peers are starved too. They would be just as late if they took over this node's load.
+/// Used instead of `PEER_FACTOR` if the peers are starved too. They would be just as late if they took over this node's
+/// load.
 const STARVED_PEER_FACTOR: u32 = 20;
-/// For how many samples a node must stand out. When load rises, its peers are late too a moment later.
+/// For how many samples in a row a node must be later than its peers to count as stalled. When load rises, its peers
+/// become late too a moment later, so a short difference means nothing.
 const CONFIRMATION_SAMPLES: usize = 10;
 /// Number of samples over which the peak of the median delay is taken, which cover 30 seconds.
 const PEAK_SAMPLES: usize = 120;

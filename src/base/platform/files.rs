@@ -21,7 +21,8 @@ pub fn unnamed_file(dir: &Path) -> io::Result<File> {
     {
         return Ok(file);
     }
-    // A node ignores hidden files in its directories.
+    // Without `O_TMPFILE`, create a file and unlink it. The name is hidden, because a node ignores hidden files in its
+    // directories.
     let path = dir.join(format!(".doctor-{:016x}", rand::random::<u64>()));
     let file = options.create_new(true).open(&path)?;
     std::fs::remove_file(&path)?;
@@ -55,7 +56,8 @@ pub fn file_system(_: &Path) -> Option<&'static str> {
     None
 }
 
-/// Returns the process that has locked a file, if Linux lists it. Trying the lock could fail a starting node.
+/// Returns the process that has locked a file, if Linux lists it. It does not try to take the lock, because a node that
+/// is starting at that moment would then fail.
 pub fn lock_holder(path: &Path) -> Option<u32> {
     let lock = std::fs::metadata(path).ok()?;
     let device = lock.dev() as rustix::fs::Dev;

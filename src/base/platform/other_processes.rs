@@ -11,6 +11,7 @@ pub fn children() -> HashMap<u32, Vec<u32>> {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
             continue;
         };
+        // The parent's pid is the second field after the process name.
         if let Some(parent) = stat(pid).and_then(|fields| fields.get(1)?.parse().ok()) {
             children.entry(parent).or_default().push(pid);
         }
@@ -42,5 +43,6 @@ pub fn cpu(pid: u32) -> Option<Duration> {
 pub fn peak_memory(pid: u32) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+    // The value is in KiB.
     Some(line.split_whitespace().next()?.parse::<u64>().ok()? << 10)
 }

@@ -94,7 +94,9 @@ impl ThreadTimes {
         }
         let scale = |value: f64, low: f64, high: f64| ((value - low) / (high - low)).clamp(0.0, 1.0);
         let busy = (running + waiting).div_duration_f64(self.at.duration_since(before.at));
-        // Some waiting is normal even on an idle machine, because a thread is often woken on its waker's core.
+        // Some waiting is normal even on an idle machine, because a thread is often woken on its waker's core. So the
+        // pressure rises from 0 to 1 as the waiting time goes from 50 % to 100 % of the running time, or as the thread
+        // goes from 70 % to 95 % busy.
         scale(waiting.div_duration_f64(running), 0.5, 1.0).max(scale(busy, 0.7, 0.95))
     }
 }
@@ -150,7 +152,7 @@ pub fn cgroup_memory_bytes() -> Option<u64> {
 fn parse_stat(stat: &str, ticks_per_second: u64) -> Option<Usage> {
     // The second field is the program's name in parentheses, which may contain spaces and parentheses itself.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_ascii_whitespace().collect();
-    // Numbered as in proc_pid_stat(5).
+    // Numbered as in proc_pid_stat(5). `fields` begins with field 3.
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
     let time = |ticks: u64| Duration::from_millis(ticks * 1000 / ticks_per_second.max(1));
     Some(Usage {

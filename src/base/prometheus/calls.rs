@@ -1,4 +1,7 @@
 //! The metrics of requests, under the names of the Temporal services that would handle them.
+//!
+//! Temporal's dashboards expect separate frontend, history and matching services, so the API, the shards and the
+//! brokers record their requests under those names.
 
 use std::borrow::Cow;
 use std::time::Duration;

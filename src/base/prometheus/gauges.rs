@@ -8,8 +8,8 @@ use metrics::Gauge;
 
 use super::{Labels, Namespace};
 
-/// Collects the values of one round and then publishes them. Values that share a series, because their labels
-/// overflowed, are combined. A series that gets no value in a round ends.
+/// Collects the values of one round and then publishes them. Values that share a series, because their labels were
+/// replaced with `__other__`, are combined. A series that gets no value in a round ends.
 #[derive(Debug, Default)]
 pub struct SampledGauges {
     /// The gauges and their values, by the address of the gauge.
@@ -18,7 +18,8 @@ pub struct SampledGauges {
 }
 
 impl SampledGauges {
-    /// Adds to the value of a gauge. `labels` are its fixed and its chosen labels.
+    /// Adds to the value of a gauge. `labels` are its fixed labels, whose values the server defines, and its chosen
+    /// labels, whose values come from callers (`namespace.rs`).
     pub fn add(&mut self, namespace: &Namespace, name: &'static str, labels: [Labels<'_>; 2], value: f64) {
         if let Some(total) = self.value(namespace, name, labels) {
             *total += value;
@@ -38,7 +39,7 @@ impl SampledGauges {
             gauge.set(*value);
         }
         let before = std::mem::replace(&mut self.published, std::mem::take(&mut self.round));
-        // An application's recorder keeps a series that has ended, so leave it at zero.
+        // An embedding application's recorder keeps a series that has ended, so leave it at zero.
         for (_, (gauge, _)) in before
             .iter()
             .filter(|(address, _)| !self.published.contains_key(*address))

@@ -71,7 +71,7 @@ fn announce(metric: &'static Metric) {
         match metric.kind {
             Kind::Counter => metrics::counter!(metric.name, &labels).increment(0),
             Kind::Histogram(_) => drop(metrics::histogram!(metric.name, &labels)),
-            // Zero would be a claim about a value that has not been measured.
+            // Gauges get no initial series, because a zero would look like a measured value.
             Kind::Gauge => {}
         }
     }

@@ -31,7 +31,7 @@ const UNKNOWN: &str = "_unknown_";
 
 /// A namespace may hold the free budget divided by this.
 const FIXED_DIVISOR: usize = 6;
-/// The same for a new series with chosen labels.
+/// Used instead of [`FIXED_DIVISOR`] for a new series with chosen labels.
 const CHOSEN_DIVISOR: usize = 8;
 /// How long unused series are kept in a namespace that is short of room.
 const IDLE_WHEN_FULL: Duration = Duration::from_secs(10 * 60);
@@ -238,7 +238,7 @@ impl Drop for Namespace {
         self.all.bytes.fetch_sub(self.groups.get_mut().bytes, Relaxed);
         let Some(id) = &self.id else { return };
         let mut by_id = self.all.by_id.write();
-        // The id may have been registered again.
+        // The id may have been registered again, so remove its entry only if that entry is dead.
         if by_id.get(id).is_some_and(|known| known.strong_count() == 0) {
             by_id.remove(id);
         }
@@ -282,7 +282,7 @@ impl Namespaces {
             _ => Namespace::new(self, Some(id), name),
         };
         by_id.insert(id.to_owned(), Arc::downgrade(&namespace));
-        // Dropping `known` may drop a namespace, which takes the lock.
+        // Dropping `known` may drop a namespace, which takes the lock. So release the lock first.
         drop(by_id);
         namespace
     }

@@ -33,9 +33,11 @@ pub struct Recorder(Arc<Inner>);
 #[derive(Debug)]
 pub struct Sampler {
     recorder: Recorder,
-    /// The first round that belongs to the sampler's current period.
+    /// The value of `Inner::round` when this sampler began its current round. All samplers in the process increment
+    /// that counter.
     current: u64,
-    /// The first round of its last complete period. Series that were used since then must stay.
+    /// The value of `Inner::round` when this sampler began its last complete round. Series that were used since then
+    /// must stay.
     completed: Arc<AtomicU64>,
 }
 
@@ -239,7 +241,8 @@ impl Series {
         }
     }
 
-    /// Does not use the exporter's function for this, which omits the suffix `_count` after a name that ends with it.
+    /// Appends the series in Prometheus's text format. The function for this in `metrics-exporter-prometheus` is not
+    /// used, because it omits the suffix `_count` after a name that already ends with it.
     fn write(&self, text: &mut String) {
         let Self { name, labels, .. } = self;
         let (open, close, comma) = if labels.is_empty() {
@@ -317,6 +320,7 @@ fn write_header(text: &mut String, name: &str, kind: Kind, help: Option<&str>) {
 
 fn render_label(label: &Label) -> String {
     // The library assumes that a backslash may already be an escape, which would make different values look the same.
+    // So escape backslashes first.
     let value = formatting::sanitize_label_value(&label.value().replace('\\', "\\\\"));
     format!("{}=\"{value}\"", formatting::sanitize_label_key(label.key()))
 }

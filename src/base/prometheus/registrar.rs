@@ -1,4 +1,6 @@
 //! Creates a group of series that share their labels, and estimates what they add to a scrape.
+//!
+//! A `Namespace` uses it to check that new series fit into its budget before it creates them (`namespace.rs`).
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -29,7 +31,8 @@ pub trait Group: Send + Sync + 'static {
     fn new(registrar: &mut Registrar<'_>) -> Self;
 }
 
-/// Creates series with a namespace's label and a group's labels. Each method takes further labels of its one series.
+/// Creates series with a namespace's label and a group's labels. Each method also takes `own`, the labels that only its
+/// series has.
 #[derive(Debug)]
 pub struct Registrar<'a> {
     namespace: &'a str,

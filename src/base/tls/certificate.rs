@@ -1,4 +1,6 @@
 //! The fields of an X.509 certificate that we act on or show.
+//!
+//! The TLS listeners use them for expiry warnings and for the identity of clients.
 
 use std::fmt;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Connections from our own commands to the API port, with or without TLS.
+//! Connections from our own command-line tools and migrations to the API port, with or without TLS.
 //!
 //! gRPC libraries reduce every failed handshake to "transport error". [`Connector::check`] therefore makes a connection
 //! of its own, and explains what is wrong with it.
@@ -100,7 +100,7 @@ impl Connector {
     /// The address is malformed.
     pub fn channel(&self, address: &str, call_timeout: Option<Duration>) -> anyhow::Result<ApiChannel> {
         let uri = |scheme: &str| parse_address(scheme, address);
-        // With an https endpoint, tonic would add TLS of its own.
+        // With an https endpoint, tonic would add TLS of its own. So the endpoint uses http, and `open` adds TLS.
         let origin = uri(if self.tls.is_some() { "https" } else { "http" })?;
         let mut endpoint = Endpoint::from(uri("http")?).origin(origin);
         if let Some(call_timeout) = call_timeout {
@@ -123,7 +123,7 @@ impl Connector {
         let mut stream = self.open(&uri).await?;
         let flags = self.flags;
         // In TLS 1.3, a client learns only from its first read that its certificate was rejected. That read explains
-        // more than a failed write does.
+        // more than a failed write does, so ignore errors of the write.
         drop(stream.write_all(HTTP2_PREFACE).await);
         drop(stream.flush().await);
         match timeout(HANDSHAKE_TIMEOUT, stream.read_u8())
@@ -133,6 +133,7 @@ impl Connector {
             Ok(ALERT_RECORD) if self.tls.is_none() => Err(ConnectError::Mismatch(format!(
                 "the server requires TLS; pass {flags}tls, and {flags}tls-ca-path if its CA is private"
             ))),
+            // The first byte of a response that begins with `HTTP/1`.
             Ok(b'H') => Err(ConnectError::Mismatch(
                 "that port serves HTTP/1; use the gRPC port".into(),
             )),

@@ -8,8 +8,9 @@ use super::CertificateInfo;
 
 /// The most clients that are remembered.
 const CLIENTS_MAX: usize = 100;
-/// A client is forgotten after this time without a new connection. A certificate that lasts no longer is ignored,
-/// because those are issued automatically, often to processes that end before they do.
+/// A client is forgotten after this time without a new connection. A certificate whose whole lifetime is at most this
+/// long is ignored, because such certificates are issued automatically, often to processes that end before the
+/// certificate expires.
 const MEMORY_SECONDS: i64 = 2 * 86_400;
 
 /// By the client's names: when its certificate expires, and when it last connected, in seconds since the Unix epoch.

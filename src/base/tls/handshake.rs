@@ -1,5 +1,7 @@
 //! The server's side of the TLS handshake on the API, HTTP and metrics ports.
 //!
+//! Each listener calls [`accept`] for every new connection.
+//!
 //! # Contract
 //! - A handshake holds a slot in its port's connection pool, from which it can be evicted, and ends within 5 seconds.
 //! - The expensive step, answering the client's hello, runs on a blocking thread, on at most a quarter of the cores.
@@ -63,7 +65,8 @@ pub struct Accepted {
 /// Limits the CPU time and the log lines of one port's handshakes.
 #[derive(Debug)]
 pub(super) struct HandshakeLimiter {
-    /// Only the first handshake of each queue waits for a thread.
+    /// A handshake takes the lock of its client address's queue before it waits for a thread. So each queue has at most
+    /// one handshake waiting for a thread, and the queues take turns.
     queues: Vec<Mutex<()>>,
     hasher: RandomState,
     threads: Arc<Semaphore>,

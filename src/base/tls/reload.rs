@@ -254,10 +254,10 @@ impl<T: Send + Sync + 'static, B: Fn(&Files) -> anyhow::Result<T> + Send + Sync 
 }
 
 fn read_text(path: &Path) -> anyhow::Result<Arc<str>> {
-    // The error below would print the text, which may be a key.
+    // If PEM text was given in place of a path, the error below would print it, and it may be a key.
     ensure!(
         !path.to_string_lossy().contains("-----BEGIN"),
-        "a setting that needs a file name holds PEM text instead"
+        "a setting that needs a file name holds PEM text instead; save the text in a file, and pass its path"
     );
     read_file(path).map(Arc::from).map_err(|error| {
         let path = path.display();

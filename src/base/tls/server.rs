@@ -104,8 +104,8 @@ impl ServerTls {
         })
     }
 
-    /// Returns a message if a client CA expires soon, and one if certificates of recent clients do. Only the node's log
-    /// has their names, which may identify people.
+    /// Returns one message if a client CA expires soon, and another if the certificate of a recent client does. The
+    /// messages omit the certificates' names, which may identify people. Only the node's log has them.
     pub fn client_warnings(&self) -> Vec<String> {
         let now = unix_now();
         let cas = self.client_cas().map(Reloadable::current);
@@ -185,7 +185,7 @@ impl ServerTls {
         let verifier = match (client_cas.as_ref().map(Reloadable::current), options.client_auth, port) {
             (None, ..) => WebPkiClientVerifier::no_client_auth(),
             (Some(cas), ClientAuth::Required, Port::Api | Port::Http) => Arc::clone(&cas.required),
-            // Probes cannot present a certificate.
+            // Health probes cannot present a certificate, so the metrics port never requires one.
             (Some(cas), ClientAuth::Optional, _) | (Some(cas), _, Port::Metrics) => Arc::clone(&cas.optional),
         };
         let resolver = Arc::clone(&identity.current().resolver);
@@ -219,8 +219,8 @@ impl ClientCas {
         let pem = files.pem(path);
         let roots = Arc::new(pem.authorities(unix_now())?);
         let certificates = pem.describe()?;
-        // A self-signed client certificate is its own CA. Any other leaf would not admit its holder, but would let the
-        // holder issue certificates with any name.
+        // A self-signed client certificate is its own CA. Any other certificate that is not a CA is refused here,
+        // because listing it would not admit its holder, but would let the holder issue certificates with any name.
         if let Some(leaf) = certificates.iter().find(|info| !info.is_ca && !info.is_self_issued) {
             anyhow::bail!(
                 "the certificate \"{}\" in {} is not a CA; replace it with that of its issuer, \"{}\"",
@@ -229,8 +229,9 @@ impl ClientCas {
                 leaf.issuer
             );
         }
-        // Given the names of the CAs, Go and Java clients silently withhold a certificate from any other CA. Without
-        // them, they send it, and both sides can report what is wrong with it.
+        // Do not send the names of the CAs. If Go and Java clients get those names, they silently withhold a
+        // certificate from any other CA. Without the names, they send their certificate, and both sides can report what
+        // is wrong with it.
         let builder = WebPkiClientVerifier::builder_with_provider(roots, super::provider()).clear_root_hint_subjects();
         let optional = builder.clone().allow_unauthenticated().build()?;
         Ok(Self {

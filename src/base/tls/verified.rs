@@ -43,7 +43,7 @@ impl VerifiedClient {
             not_after,
             der: leaf.to_vec(),
         };
-        // The handshake succeeded, so it did not rely on any certificate that had expired by then.
+        // The handshake succeeded, so it did not rely on any certificate that had expired by then. Ignore those.
         let now = unix_now();
         let expiries = described.iter().map(|info| info.not_after);
         let mut client = Self {

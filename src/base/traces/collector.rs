@@ -1,5 +1,7 @@
 //! The client of an OTLP collector, over gRPC or HTTP, with or without TLS.
 //!
+//! The exporter task (`export.rs`) creates a [`Collector`], and sends each batch of spans through it.
+//!
 //! # Contract
 //! Only [`TraceOptions`] decides what is sent, and where. The OTLP library would also add headers from the process's
 //! environment, which in an embedding application are meant for another collector, so this module replaces them.
@@ -35,7 +37,8 @@ use crate::tls::{ALPN_HTTP2, Purpose, Stream, unix_now};
 
 /// The response to an HTTP export is read up to this size, only so that its connection can be used again.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
-/// A channel connects in a task of its own, which would outlive an export that times out and keep its socket open.
+/// Timeout of the TLS handshake. A channel connects in a task of its own, so without this timeout, that task would
+/// outlive a failed export and keep its socket open.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The headers and TLS settings for a collector, with the current contents of their files.
@@ -184,7 +187,7 @@ fn channel(endpoint: &Url, mut tls: ClientConfig) -> anyhow::Result<Channel> {
         .to_owned();
     let port = endpoint.port_or_known_default().unwrap_or_default();
     let connector = tower::service_fn(move |_: Uri| connect(host.clone(), port, tls.clone()));
-    // With an https endpoint, tonic would add TLS of its own.
+    // With an https endpoint, tonic would add TLS of its own. So the endpoint uses http, and `connect` adds TLS.
     let plain: Uri = format!("http://{}", &endpoint[Position::BeforeHost..Position::AfterPort]).parse()?;
     let origin = endpoint.origin().ascii_serialization().parse()?;
     Ok(Endpoint::from(plain)
@@ -197,8 +200,9 @@ async fn connect(host: String, port: u16, tls: Option<TlsConnector>) -> anyhow::
     tcp.set_nodelay(true)?;
     let stream: Stream = match tls {
         Some(tls) => {
+            let timed_out = format!("the TLS handshake with the trace collector {host}:{port} timed out");
             let handshake = timeout(HANDSHAKE_TIMEOUT, tls.connect(ServerName::try_from(host)?, tcp));
-            Box::new(handshake.await.context("the TLS handshake timed out")??)
+            Box::new(handshake.await.context(timed_out)??)
         }
         None => Box::new(tcp),
     };

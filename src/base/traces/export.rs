@@ -85,7 +85,7 @@ impl Exporter {
         }
         let sent = timeout(limit, self.send(batch))
             .await
-            .unwrap_or_else(|_| Err(anyhow!("no response in {limit:?}")));
+            .unwrap_or_else(|_| Err(anyhow!("the collector sent no response in {limit:?}")));
         match &sent {
             Ok(()) => self.record_success(spans),
             Err(error) => self.record_failure(spans, error),

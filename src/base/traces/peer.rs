@@ -1,4 +1,6 @@
 //! The spans of calls between nodes: a client span for each attempt, and a server span on the callee.
+//!
+//! The transport calls [`call`] on the sending node, and the peer service calls [`serve`] on the receiving node.
 
 use bristlecone_proto::node::{Request, Response, request, response};
 use tokio::time::Instant;
@@ -16,7 +18,7 @@ pub fn call(to: u64, request: &mut Request) -> Option<Span> {
     Some(span)
 }
 
-/// Starts the span of a request from node `from`, if that node traces it and this one exports traces.
+/// Starts the span of a request from node `from`, if that node traces it and this node exports traces.
 pub fn serve(tracer: &Tracer, from: u64, request: &Request) -> Option<Span> {
     Some(start(
         &tracer.follow(request.trace.as_deref())?,

@@ -21,11 +21,12 @@ pub const TRACESTATE: &str = "tracestate";
 
 /// The field of a Temporal header in which the SDKs' tracing interceptors put the context, as a JSON object.
 const TRACER_DATA: &str = "_tracer-data";
-/// That object may also hold baggage, which W3C limits to 8 KiB.
+/// The largest such object that is parsed. It may also hold baggage, which W3C limits to 8 KiB.
 const TRACER_DATA_BYTES_MAX: usize = 16 << 10;
-/// The size that W3C requires every system to pass on. Each span has a copy.
+/// The longest `tracestate` that is kept, which is the size that W3C requires every system to pass on. Each span has a
+/// copy of it.
 const TRACESTATE_BYTES_MAX: usize = 512;
-/// Leaves room for the fields of later versions.
+/// The longest `traceparent` that is accepted. It leaves room for the fields of later versions of the format.
 const TRACEPARENT_BYTES_MAX: usize = 256;
 /// The lengths of the version, trace id, span id and flags in a `traceparent`.
 const TRACEPARENT_FIELD_LENGTHS: [usize; 4] = [2, 32, 16, 2];
@@ -61,7 +62,7 @@ pub fn from_temporal_header(header: &Header) -> Option<SpanContext> {
 
 /// Parses the values of the two headers.
 pub fn parse(parent: &str, state: &str) -> Option<SpanContext> {
-    // The library also accepts short and signed numbers.
+    // The OpenTelemetry library also accepts numbers that are too short or have a sign, so check the fields first.
     let mut fields = parent.trim().split('-');
     let is_hex = |field: &str, length| field.len() == length && field.bytes().all(|byte| byte.is_ascii_hexdigit());
     let has_next_field = |length| fields.next().is_some_and(|field| is_hex(field, length));

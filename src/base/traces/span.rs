@@ -15,7 +15,7 @@ use tonic::Code;
 use super::tracer::Shared;
 use super::{attribute, propagation};
 
-/// Longer text is truncated. With this limit, a full batch stays well below the 4 MiB that collectors accept.
+/// Longer text is truncated. With this limit, a full export of spans stays well below the 4 MiB that collectors accept.
 pub(super) const TEXT_BYTES_MAX: usize = 256;
 
 /// A position in a sampled trace, under which spans can start. Holding it does not keep any span open.
@@ -169,8 +169,8 @@ impl Span {
             .push(Link::with_context(other.0.own.context.clone()));
     }
 
-    /// Sets whether the span is exported when it ends, as it is by default. While it is not, it gets no children from
-    /// [`super::child`], because they might lose their parent.
+    /// Sets whether the span is exported when it ends, as it is by default. While a span is not kept, it gets no
+    /// children from [`super::child`], because they might lose their parent.
     pub fn set_kept(&self, is_kept: bool) {
         self.0.state.lock().is_discarded = !is_kept;
     }

@@ -26,7 +26,9 @@ use crate::rate_limit::{Rate, TokenBucket};
 pub(super) const QUEUE_MAX: usize = 4_096;
 /// How long a stopping node waits for its last spans to be exported.
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(1);
-// A request is admitted while the bucket is missing less than this many seconds' worth of tokens.
+// A request is traced while the bucket is missing less than a certain number of seconds' worth of tokens. The next
+// three constants give that number for a trace that starts here, one that a client continues, and one that another node
+// continues.
 /// Traces that start here are skipped first, so that the calls of workers do not crowd out the traces of applications.
 const ROOT_SECONDS: f64 = 0.5;
 const CALLER_SECONDS: f64 = 1.0;

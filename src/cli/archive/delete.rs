@@ -72,7 +72,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         for (archive, deletion) in archives.iter().zip(&deletions) {
             let delete = async {
                 // A run's history or visibility record may not have been uploaded yet, so the other archive needs
-                // tombstones too.
+                // tombstones too. A *tombstone* keeps a deleted run from being written to an archive again.
                 for other in archives.iter().filter(|other| !std::ptr::eq(**other, *archive)) {
                     other.put_tombstones(deletion).await?;
                 }

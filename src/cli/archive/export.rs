@@ -17,7 +17,7 @@ use super::source::{RUNS_MAX, Source};
 use crate::Outcome;
 use crate::output::{self, print_line};
 
-/// Each export holds one history in memory.
+/// How many runs are exported at a time. Each holds one history in memory.
 const CONCURRENT_EXPORTS: usize = 8;
 /// Maximum characters of the workflow id in a file name.
 const NAME_CHARS_MAX: usize = 100;
@@ -112,7 +112,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 }
 
 impl Exporter<'_> {
-    /// Exports runs. One that is corrupt or missing is reported, and does not stop the others.
+    /// Exports runs. A run that is corrupt or missing is reported, and does not stop the others.
     async fn export(&mut self, runs: Vec<Run>) -> anyhow::Result<()> {
         self.bar.inc_length(runs.len() as u64);
         let archive = self.archive;
@@ -142,7 +142,8 @@ impl Exporter<'_> {
     }
 }
 
-/// A run that closed again after a restore has two records, and both must yield the later history.
+/// Returns the run's latest history as JSON. A run that closed again after a restore of its cluster has two visibility
+/// records, and both must yield the later history.
 async fn latest_history_json(archive: &Archive, run: &Run) -> anyhow::Result<String> {
     let latest = archive.find_run(&run.workflow_id, &run.run_id).await?;
     history_json(archive, latest.as_ref().unwrap_or(run)).await
@@ -153,7 +154,7 @@ async fn history_json(archive: &Archive, run: &Run) -> anyhow::Result<String> {
         .open_history(run)
         .await?
         .context("its history is not in the archive at --from")?;
-    // Concatenated histories are one history with all their events.
+    // Each event batch is an encoded `History`, and concatenating protobuf messages merges them into one.
     let mut encoded = Vec::new();
     for index in 0..history.blocks() {
         for batch in history.block(index).await? {

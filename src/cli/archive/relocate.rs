@@ -11,7 +11,7 @@ use crate::cluster::client::{Target, rpc_error};
 use crate::cluster::{Output, table};
 use crate::output::{print_json, print_line};
 
-/// Every member tests the new URI of each namespace.
+/// The call is slow, because every member tests the new URI of each namespace.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Args)]
@@ -22,7 +22,8 @@ pub(crate) struct Args {
     /// The new URI. It must be allowed by the nodes' --archival-uri or --archival-allow.
     #[arg(long, value_name = "URI")]
     to: String,
-    /// Continue even if the new URI has no copy of the archive.
+    /// Continue even if the new URI has no copy of the archive. Runs that were archived earlier can then no longer be
+    /// read through the cluster.
     #[arg(long)]
     allow_empty: bool,
     #[command(flatten)]
@@ -30,7 +31,7 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
-    // Parse them here, so that a URI with a secret does not reach the audit log.
+    // Parse the URIs before sending them, so that a URI with a secret does not reach the audit log.
     let from_uri = args.from.parse::<BlobUri>()?.to_string();
     let to_uri = args.to.parse::<BlobUri>()?.to_string();
     let request = RelocateArchiveRequest {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::backup::Retry;
 
-/// Maximum runs of one workflow id.
+/// The most runs of one workflow id that a command looks up.
 pub(crate) const RUNS_MAX: usize = 1_000_000;
 const SEARCH_ROWS: usize = 1_000;
 const SEARCH_TIME: Duration = Duration::from_secs(5);
@@ -25,7 +25,7 @@ pub(crate) struct Source {
     /// The namespace's archival URI, such as s3://bucket/archive or file:///srv/archive.
     #[arg(long, value_name = "URI")]
     pub from: String,
-    /// The namespace's visibility archival URI, if it differs from that of its histories.
+    /// The namespace's visibility archival URI, if it differs from its history archival URI.
     #[arg(long, value_name = "URI")]
     pub visibility_from: Option<String>,
     /// The file with the keys that the archive is encrypted with.
@@ -35,7 +35,7 @@ pub(crate) struct Source {
     pub retry: Retry,
 }
 
-/// The stores that [`Source`] names.
+/// The object stores that [`Source`] names. The `records` store has the visibility records.
 pub(crate) struct Location {
     histories: Store,
     /// `None` if the records are with the histories.
@@ -54,7 +54,8 @@ pub(crate) struct Namespace {
 }
 
 impl Source {
-    /// Opens the stores. The URIs are parsed only here, because clap would repeat a rejected one with its secrets.
+    /// Opens the stores. The URIs are parsed only here, because clap would repeat a rejected URI, including any secret
+    /// in it, in its error message.
     pub fn open(&self) -> anyhow::Result<Location> {
         let open = |uri: &str| self.retry.open(&uri.parse::<BlobUri>()?);
         let histories = open(&self.from)?;

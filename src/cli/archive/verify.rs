@@ -13,7 +13,7 @@ use crate::output::{print_json, print_line};
 
 const LIST_OBJECTS: usize = 1_000;
 const CONCURRENT_OBJECTS: usize = 16;
-/// Maximum problems of a namespace that are printed. All are counted.
+/// The most problems that are printed for one namespace. All problems are counted.
 const PROBLEMS_SHOWN_MAX: usize = 1_000;
 
 #[derive(Debug, clap::Args)]
@@ -37,7 +37,7 @@ struct Report {
     histories: u64,
     events: u64,
     records: u64,
-    /// Records whose history is below a URI that was not given.
+    /// Visibility records whose history could not be checked, because it is stored under a URI that was not given.
     unchecked: u64,
     /// Objects with names that an archive does not use.
     ignored: u64,
@@ -77,6 +77,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     Ok(if is_intact { Outcome::Done } else { Outcome::Unhealthy })
 }
 
+/// Verifies every object of `archive`. `elsewhere` is the archive that has the histories, if `archive` has only the
+/// visibility records.
 async fn verify(
     archive: &Archive,
     elsewhere: Option<&Archive>,
@@ -95,7 +97,8 @@ async fn verify(
                     report.corrupt += 1;
                     report.note(error.to_string());
                 }
-                // An object that could not be read is not known to be damaged.
+                // An object that could not be read is not known to be damaged, so fail the command instead of reporting
+                // the object as corrupt.
                 Err(error) => return Err(error.into()),
             }
             bar.inc(1);
@@ -118,7 +121,7 @@ impl Report {
         for (key, run) in verified.missing {
             self.missing += 1;
             self.note(format!(
-                "run {} of workflow {:?} has a record, but {key} is missing",
+                "run {} of workflow {:?} has a visibility record, but its history {key} is missing",
                 run.run_id, run.workflow_id
             ));
         }

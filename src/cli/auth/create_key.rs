@@ -42,7 +42,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<()> {
         ttl: args.ttl.map(duration),
     };
     let response = call_with_retries(&args.target, async |admin| admin.create_api_key(request.clone()).await).await?;
-    let key = response.key.context("the response has no key")?;
+    let key = response
+        .key
+        .context("the server's response does not describe the new key")?;
     if key.created_by.is_empty() {
         output::warn("authorization is off on this node; keys are checked only with --admin-key-file or --auth-config");
     }
@@ -64,7 +66,7 @@ fn role(word: &str) -> Result<String, String> {
     api_key::check_role(word).map(|()| word.to_ascii_lowercase())
 }
 
-/// Returns nanoseconds.
+/// Parses the value of `--ttl` into nanoseconds.
 fn ttl(text: &str) -> Result<i64, &'static str> {
     parse_duration(text, Units::GoAndDays).ok_or("expected a duration such as 12h or 365d")
 }

@@ -12,7 +12,7 @@ use crate::output::{print_json, print_line};
 pub(crate) struct SetArgs {
     /// The name of the endpoint.
     endpoint: String,
-    /// A namespace that may call the endpoint. May be repeated. This replaces the earlier list.
+    /// A namespace that may call the endpoint. May be repeated. Namespaces that are not listed lose their access.
     #[arg(long, value_name = "NAMESPACE", group = "callers")]
     caller: Vec<String>,
     /// Let every namespace call the endpoint, which is the default for a new endpoint.

@@ -1,4 +1,4 @@
-//! `bristlecone auth key list` and `revoke`, and what the key commands share.
+//! `bristlecone auth key list` and `revoke`, and the formatting of an API key, which `auth key create` uses too.
 
 use anyhow::{Context, ensure};
 use bristlecone_api::auth::api_key;
@@ -62,14 +62,16 @@ pub(super) async fn list(target: Target) -> anyhow::Result<()> {
 
 pub(super) async fn revoke(RevokeArgs { key, target }: RevokeArgs) -> anyhow::Result<()> {
     let id = api_key::id_of(&key).unwrap_or(&key);
-    // Checked here too, so that part of a key cannot reach the audit log.
+    // Check the id before sending it, so that a mistyped key, which is secret, cannot reach the audit log.
     ensure!(
         api_key::is_id(id),
         "expected a whole key, or a key id as shown by `bristlecone auth key list`"
     );
     let request = RevokeApiKeyRequest { id: id.to_string() };
     let response = call_with_retries(&target, async |admin| admin.revoke_api_key(request.clone()).await).await?;
-    let key = response.key.context("the response has no key")?;
+    let key = response
+        .key
+        .context("the server's response does not describe the revoked key")?;
     response.notes.iter().for_each(output::warn);
     match target.output {
         Output::Json => print_json(&to_json(&key, None)),

@@ -1,4 +1,4 @@
-//! `bristlecone auth rotate-token-key`: replaces the key that signs tokens.
+//! `bristlecone auth rotate-token-key`: replaces the key that signs task tokens and page tokens.
 
 use std::time::Duration;
 

@@ -24,7 +24,7 @@ pub(crate) struct Download {
     pub plan: RestorePlan,
     repository: Repository,
     store: Arc<dyn StateStore>,
-    /// Declared after the store, so that it is dropped after it.
+    /// Declared after the store, so that the store is closed before its directory is deleted.
     dir: TemporaryDir,
 }
 

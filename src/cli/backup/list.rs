@@ -1,4 +1,7 @@
 //! `bristlecone backup list`: shows the backups in an object store, and the times that can be restored.
+//!
+//! A restore point consists of a base and the Raft log that follows it. A *run* is a scheduled or requested backup, as
+//! opposed to a point that continuous backup has stored.
 
 use bristlecone_backup::{BaseSummary, Error, PointRef, Summary, TimeRange, format_time};
 use bristlecone_proto::backup::ClusterDescription;
@@ -14,7 +17,7 @@ use crate::output::{print_json, print_line};
 pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
-    /// Also list each restore point of continuous backup.
+    /// Also list the individual restore points that continuous backup has stored.
     #[arg(long)]
     all: bool,
     /// Output format.
@@ -25,6 +28,7 @@ pub(crate) struct Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let repositories = args.source.open_all().await?;
     let mut clusters = Vec::new();
+    // Set if any restore point is incomplete, which makes the command exit with code 2.
     let mut is_faulty = false;
     for repository in &repositories {
         let summary = repository.summary().await?;
@@ -39,7 +43,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         } else {
             Some(point_or_newest(repository, None).await?)
         };
-        // The summary leaves out incomplete points.
+        // The summary leaves out incomplete points. If the newest point is one of them, show the last complete point
+        // instead.
         let newest = newest
             .as_ref()
             .filter(|point| summary.points.contains(point))
@@ -169,7 +174,7 @@ fn base_row(base: &BaseSummary) -> [String; 5] {
     ]
 }
 
-/// Prints a blank line and a table, unless it has no rows.
+/// Prints a blank line and a table. Prints nothing if there are no rows.
 fn print_table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) {
     let mut shown = table(&header);
     if !shown.add_rows(rows).is_empty() {

@@ -1,4 +1,5 @@
-//! `bristlecone backup prune`: deletes old backups.
+//! `bristlecone backup prune`: deletes old backups from an object store, without a cluster. A *base* is a full copy of
+//! all rows, and the *log* is the Raft log that follows a base.
 
 use std::time::Duration;
 
@@ -64,7 +65,8 @@ async fn preview(
     options: PruneOptions,
     confirmation: &Confirmation,
 ) -> anyhow::Result<Option<String>> {
-    // A dry run reads a whole restore point. With --yes there is no prompt, so list only the names.
+    // A dry run reads a whole restore point. With --yes there is no prompt, so skip the dry run, and only list the
+    // expired points by name.
     if confirmation.yes {
         let points = repository.expired_points(options.cutoff(), u64::MAX).await?;
         let count = points.count;

@@ -23,7 +23,8 @@ use crate::output::{self, print_json, print_line};
 /// Continuous backup leaves at most this much time between points.
 const POINT_INTERVAL: Duration = Duration::from_secs(10);
 const REPLICATION_FACTOR_DEFAULT: u8 = 3;
-/// With the buffers of the restore itself, this stays within a node's smallest memory limit.
+/// The size of RocksDB's memtable during a restore. Together with the restore's own buffers, it stays within a node's
+/// smallest memory limit.
 const MEMTABLE_BYTES: usize = 32 << 20;
 
 pub(super) const HELP: &str = "\
@@ -33,7 +34,7 @@ Examples:
   bristlecone start --data-dir n1 --bootstrap
   bristlecone cluster resume --take-over OLD_CLUSTER_ID
 
-  # Restore the second of five first members to a point in time
+  # Restore node 2 of a new five-node cluster to a point in time
   bristlecone backup restore --from s3://bucket/backups --data-dir n2 --at 2026-03-14T09:26:00Z --member 2/5";
 
 #[derive(Debug, clap::Args)]
@@ -78,7 +79,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         dir: &args.data_dir,
         tasks: &tasks,
     };
-    // This comes before any request, so that a node can restart while the object store is unreachable.
+    // Check the directory before any request to the object store, so that a node can restart while the object store is
+    // unreachable.
     if let Some(contents) = args.already_there(target).await? {
         match args.output {
             Output::Json => print_json(&json!({ "restored": false, "contents": contents })),
@@ -93,6 +95,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let repository = args.source.open().await?;
     let point = args.find_point(&repository).await?;
     repository
+        // The lease asks pruning to keep the point while it is being read.
         .with_lease(
             &point,
             Box::pin(restore_point(&args, target, &repository, &point)),
@@ -145,7 +148,8 @@ impl Args {
         }
     }
 
-    /// With `--if-empty`, describes the contents of the directory. Fails if they contradict the flags.
+    /// With `--if-empty`, describes the contents of the directory. Returns `None` without that flag, or if the
+    /// directory holds neither a node nor a finished restore. Fails if the contents contradict the flags.
     async fn already_there(&self, target: Target<'_>) -> anyhow::Result<Option<String>> {
         let Some(occupant) = target.occupant()? else {
             return Ok(None);
@@ -168,12 +172,14 @@ impl Args {
         Ok(Some(occupant.describe()))
     }
 
-    /// Returns the flag that the node contradicts. This reads no backup, because a restart must not depend on one.
+    /// Returns the flag that the directory's existing node contradicts, if any. This reads no backup, because a restart
+    /// must not depend on the object store.
     fn mismatch_of_node(&self, node: &NodeIdentity) -> Option<&'static str> {
         match (&node.origin, &self.source.cluster_id) {
             (_, Some(id)) if *id == node.cluster_id => None,
             (Some(origin), _) => self.mismatch_of_origin(origin),
-            // A node with a timeline was restored by a version that did not record the origin.
+            // Only a restored cluster has a nonzero timeline. Such a node without an origin was restored by a version
+            // that did not record the origin, so it cannot be checked, and is accepted.
             (None, id) => (id.is_some() && node.timeline == 0).then_some("--cluster-id"),
         }
     }
@@ -190,7 +196,7 @@ impl Args {
         if is_other_uri && self.source.open().await?.cluster_id() != origin.source_cluster_id {
             return Ok(Some("--from"));
         }
-        // Without --at or --point, it was the newest point when it was restored.
+        // Without --at or --point, any point matches, because the backup may have newer points by now.
         let is_other_time =
             self.at.is_some() && self.find_point(&self.source.open().await?).await?.id != origin.point_id;
         Ok(is_other_time.then_some("--at"))
@@ -251,6 +257,7 @@ impl Args {
             "point": plan.name.id,
             "time": format_time(plan.name.time),
             "seconds_before_requested_time": self.gap(&plan.name).map(|gap| gap.as_secs_f64()),
+            // One of the groups is the meta group, which is not a shard.
             "shards": plan.groups.len() - 1,
             "shards_restored": self.options().groups(plan).len() - 1,
             "namespaces": summary.namespaces,

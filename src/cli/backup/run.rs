@@ -1,4 +1,7 @@
 //! `bristlecone backup run`: requests a backup, and follows it until its restore point is stored.
+//!
+//! A *run* is one requested or scheduled backup, and runs are numbered. A run stores the Raft log since the last
+//! restore point, and may first store a base.
 
 use std::time::Duration;
 
@@ -87,10 +90,11 @@ async fn follow(target: &Target, run: u64, bar: &ProgressBar) -> anyhow::Result<
             Ok(status) => {
                 ensure!(
                     status.cancelled_run < run,
-                    "the backup was cancelled, because its destination was changed"
+                    "the backup was cancelled, because its destination was changed; run the command again"
                 );
                 show_progress(bar, &status);
-                // A failure, such as one of pruning, does not matter while the backup advances.
+                // Ignore reported failures while the backup keeps storing bytes, because they may concern another step,
+                // such as pruning.
                 let has_advanced = std::mem::replace(&mut stored_bytes, status.stored_bytes) != status.stored_bytes;
                 if has_advanced { None } else { status.problem() }
             }

@@ -48,6 +48,7 @@ pub(crate) struct Args {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
+    // For each duration, 0 selects the server's default.
     let request = ScheduleBackupRequest {
         destination: args.to.map(|uri| uri.to_string()).unwrap_or_default(),
         every_seconds: args.every.unwrap_or(0),
@@ -59,6 +60,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         force: args.force,
         forget: args.forget.map(|uri| uri.to_string()).unwrap_or_default(),
     };
+    // With no flags other than --force, only show the current schedule.
     let status = if request
         == (ScheduleBackupRequest {
             force: args.force,

@@ -92,7 +92,7 @@ impl Source {
     }
 }
 
-/// Creates a bar that counts bytes, and the callback that advances it. It is drawn only on a terminal.
+/// Creates a bar that counts bytes, and the callback that advances it. The bar is drawn only on a terminal.
 pub(crate) fn byte_progress(total: Option<u64>) -> anyhow::Result<(ProgressBar, Progress)> {
     let (bar, template) = match total {
         Some(total) => (
@@ -137,7 +137,8 @@ pub(crate) async fn point_or_newest(repository: &Repository, id: Option<&str>) -
     }
 }
 
-/// Returns a line for each cluster: the most recent first, but clones last.
+/// Returns a line for each cluster, starting with the cluster that has the newest restore point. Clones for testing
+/// come last.
 async fn describe_choices(repositories: &[Repository]) -> Result<String, Error> {
     let mut choices = Vec::new();
     for repository in repositories {

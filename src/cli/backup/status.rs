@@ -1,4 +1,6 @@
 //! `bristlecone backup status`: shows the backup settings, the restorable times, and any problems.
+//!
+//! `backup run` and `backup schedule` use the same view of the status. A *run* is one requested or scheduled backup.
 
 use bristlecone_backup::agent::restorable;
 use bristlecone_backup::format_time;
@@ -40,11 +42,11 @@ pub(super) struct StatusView {
     /// A requested run is not finished yet.
     run_pending: bool,
     pub upload: Option<UploadView>,
-    /// The largest amount of log that a node retains for the next restore point.
+    /// The most bytes of Raft log that any node is keeping because they have not been backed up yet.
     pub unshipped_bytes: u64,
     last_gap: Option<GapView>,
     last_pruned: Option<String>,
-    /// The keys that were replaced, oldest first.
+    /// The encryption keys that were replaced, oldest first.
     old_keys: Vec<OldKeyView>,
     /// The steps whose latest attempt failed, however briefly.
     failures: Vec<String>,
@@ -67,7 +69,7 @@ pub(super) struct SettingsView {
     keep_seconds: Option<i64>,
     full_every_seconds: Option<i64>,
     verify_every_seconds: Option<i64>,
-    /// These are still checked for takeover records.
+    /// Earlier destinations, which the cluster still checks for takeover records.
     former_destinations: Vec<String>,
 }
 
@@ -105,7 +107,7 @@ struct OldKeyView {
     needed: bool,
     /// A former destination whose takeover records would have this key.
     needed_for: Option<String>,
-    /// The time of the first point that does not need it, once there is one.
+    /// The time of the first restore point that does not need the key, once there is such a point.
     needed_before: Option<String>,
 }
 
@@ -251,7 +253,7 @@ impl StatusView {
         let no_coordinator = || {
             self.coordinator
                 .is_none()
-                .then(|| "no node coordinates the backup".to_string())
+                .then(|| "no node is coordinating the backup".to_string())
         };
         self.failures.first().cloned().or_else(no_coordinator)
     }
@@ -424,7 +426,8 @@ impl UploadView {
     }
 }
 
-/// Returns how many of a group's slots are stored, and how many it has. Rows are spread evenly over the slots.
+/// Returns how many of a group's slots are stored, and how many it has. Rows are spread evenly over the slots, so the
+/// ratio measures the upload's progress.
 fn slots_done(group: &GroupProgress) -> (u64, u64) {
     let extent = group.start.and_then(|start| start.extent).unwrap_or_default();
     let all = extent.end_slot.saturating_sub(extent.first_slot);

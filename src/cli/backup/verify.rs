@@ -28,7 +28,8 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let repository = args.source.open().await?;
-    // This also rejects `--all` if there is no point, which must not pass as a successful check.
+    // Look up a point even with `--all`, because the lookup fails if there is none. A store without points must not
+    // pass as a successful check.
     let selected = point_or_newest(&repository, args.point.as_deref()).await?;
     let points = if args.all {
         repository.all_points().await?

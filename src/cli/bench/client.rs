@@ -1,4 +1,4 @@
-//! Connections to the server's nodes, with retries.
+//! The connections through which `bristlecone bench` calls the server's nodes, and the retries of those calls.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -42,7 +42,8 @@ impl Client {
     /// Fails if a target is not `HOST:PORT`, the TLS settings do not fit it, or the namespace cannot be described.
     pub async fn connect(connector: &Connector, targets: &[String], namespace: &str) -> anyhow::Result<Self> {
         for target in targets {
-            // An unreachable server may still be starting, so the first call retries it.
+            // An unreachable server may still be starting, so only a mismatch in the settings fails here. The first
+            // call retries an unreachable server.
             if let Err(ConnectError::Mismatch(problem)) = connector.check(target).await {
                 bail!("cannot connect to {target}: {problem}");
             }
@@ -123,7 +124,7 @@ impl Client {
     }
 }
 
-/// Like the SDKs, the load also retries a server's internal errors.
+/// Like the SDKs, the load generator also retries a server's internal errors.
 fn is_retryable(status: &Status) -> bool {
     is_transient(status) || matches!(status.code(), Code::Unknown | Code::Internal)
 }

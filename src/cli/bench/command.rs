@@ -24,7 +24,7 @@ pub(crate) struct Args {
     /// Number of workflows, signals, updates, queries or schedules to measure.
     #[arg(long, short, default_value_t = 2_000)]
     count: u64,
-    /// Number of workflows to run before the measurement starts.
+    /// Number of workflows to run before the measurement starts. Ignored by `start-only`, `open` and `schedules`.
     #[arg(long, default_value_t = 200)]
     warmup: u64,
     /// Number of operations in flight [default: 32, and always 1 for `latency`].

@@ -1,4 +1,5 @@
-//! Runs the built-in workers as a version of a worker deployment.
+//! Runs the workers of `bristlecone bench --versioned` as a version of a worker deployment. The *plan* is the scenario
+//! together with the parameters of one benchmark run.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use tonic::Request;
 use super::client::Client;
 use super::plan::Plan;
 
-/// All runs share one deployment, because a namespace can have only so many. Each run is a version of it.
+/// All benchmark runs share one deployment, because the number of deployments in a namespace is limited. Each benchmark
+/// run is a version of it.
 const DEPLOYMENT: &str = "bristlecone-bench";
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -46,7 +48,8 @@ pub fn options(plan: &Plan) -> WorkerDeploymentOptions {
     }
 }
 
-/// Registers the plan's version with its task queues, and makes it the current version. No workflow may have started.
+/// Registers the plan's version with its task queues, and makes it the current version. Call this before starting any
+/// workflow.
 ///
 /// # Errors
 /// Fails if the server does not register the version or make it current.
@@ -63,7 +66,7 @@ pub async fn make_current(client: &Client, plan: &Plan) -> anyhow::Result<()> {
         deployment_name: DEPLOYMENT.into(),
         build_id: plan.run.clone(),
         identity: DEPLOYMENT.into(),
-        // The previous run used other task queues.
+        // Each benchmark has its own task queues, so the previous version's queues are always missing.
         ignore_missing_task_queues: true,
         ..SetWorkerDeploymentCurrentVersionRequest::default()
     };
@@ -100,7 +103,7 @@ async fn poll(client: &Client, plan: &Plan) -> Result<(), tonic::Status> {
     .map(drop)
 }
 
-/// Waits until the version has both task queues.
+/// Waits until the version has both the workflow and the activity task queue.
 async fn registered(client: &Client, plan: &Plan) {
     let version = WorkerDeploymentVersion {
         deployment_name: DEPLOYMENT.into(),

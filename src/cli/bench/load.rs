@@ -1,5 +1,6 @@
-//! Generates starts and calls, and verifies the outcomes. The load is either a closed loop, which keeps a fixed number
-//! of operations in flight, or a fixed rate.
+//! Generates the workflow starts and calls of `bristlecone bench`, and verifies the outcomes. The *plan* is the
+//! scenario together with the parameters of one benchmark run, and it numbers the workflows and calls from 0. The load
+//! is either a closed loop, which keeps a fixed number of operations in flight, or a fixed rate.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -76,7 +77,7 @@ pub async fn start_all(
     let drive = drive(plan.workflows(), config.concurrency, rate, one);
     tokio::select! {
         driven = drive => driven,
-        // Without this, a lost workflow would block its starter forever.
+        // Fail if the workflows stop completing. Otherwise a lost workflow would block its starter forever.
         lost = outcomes.wait_all(), if waits => lost,
     }
 }
@@ -122,7 +123,7 @@ pub async fn call_all(
 ///
 /// # Errors
 /// Fails if a task is not dispatched, or a call fails permanently.
-pub async fn visit_all(
+pub async fn poll_each_queue(
     config: &Config,
     client: &Client,
     plan: &Arc<Plan>,
@@ -408,7 +409,10 @@ async fn outcome(client: &Client, plan: &Plan, outcomes: &Outcomes, number: u64)
     match last.and_then(|event| event.attributes.as_ref()) {
         Some(Attributes::WorkflowExecutionCompletedEventAttributes(completed)) if closes => {
             let expected = plan.result(&plan.workflow_id(number));
-            anyhow::ensure!(completed.result.as_ref() == Some(&expected), "unexpected result");
+            anyhow::ensure!(
+                completed.result.as_ref() == Some(&expected),
+                "the workflow completed with an unexpected result"
+            );
             Ok(())
         }
         Some(_) if !closes => Ok(()),
@@ -416,7 +420,7 @@ async fn outcome(client: &Client, plan: &Plan, outcomes: &Outcomes, number: u64)
             "unexpected last event: {}",
             last.map_or("", |event| event.event_type().as_str_name())
         )),
-        None => Err(anyhow!("unexpected last event: no event")),
+        None => Err(anyhow!("the history is empty")),
     }
 }
 

@@ -6,7 +6,7 @@
 //! # Contract
 //! At a fixed rate, latency is measured from when a call was due rather than when it was sent, which avoids coordinated
 //! omission. Outcomes are verified both at the worker (completed exactly once) and at the server (closed with the
-//! expected result). A lost, duplicated or wrong workflow fails the run.
+//! expected result). A lost, duplicated or wrong workflow fails the benchmark.
 
 mod client;
 pub mod command;
@@ -41,10 +41,10 @@ use plan::Plan;
 use process::Servers;
 use worker::Workers;
 
-/// Maximum number of workflows verified with the server. Larger runs are sampled at random.
+/// Maximum number of workflows verified with the server. If there are more, a random sample is verified.
 const CHECKED_MAX: u64 = 50_000;
 
-/// The parameters of a benchmark run.
+/// The parameters of a benchmark.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// API addresses as `HOST:PORT`. Calls and polls are spread across them.
@@ -55,9 +55,10 @@ pub struct Config {
     pub namespace: String,
     /// The workload to run.
     pub scenario: Scenario,
-    /// Number of measured workflows, or of calls in scenarios that measure calls.
+    /// Number of measured workflows, or of signals, updates or queries in the scenarios that measure those calls.
     pub count: u64,
-    /// Number of unmeasured workflows to run first.
+    /// Number of unmeasured workflows to run first. Ignored by the scenarios that leave their workflows open, and by
+    /// `schedules`.
     pub warmup: u64,
     /// Number of operations in flight. Applies if `rate` is unset.
     pub concurrency: usize,
@@ -97,16 +98,20 @@ pub struct Config {
 pub async fn run(config: Config) -> anyhow::Result<Report> {
     ensure!(
         config.count > 0 && config.concurrency > 0 && config.pollers > 0 && config.priorities > 0,
-        "count, concurrency, pollers and priorities must be at least 1"
+        "--count, --concurrency, --pollers and --priorities must be at least 1"
     );
-    ensure!(config.rate.is_none_or(|rate| rate > 0.0), "rate must be greater than 0");
     ensure!(
-        config.versioning.is_none() || !config.scenario.is_spread(),
+        config.rate.is_none_or(|rate| rate > 0.0),
+        "--rate must be greater than 0"
+    );
+    ensure!(
+        config.versioning.is_none() || !config.scenario.has_queue_per_workflow(),
         "this scenario has no versioned workers; remove --versioned"
     );
     let config = Arc::new(config);
     let client = Client::connect(&config.connector, &config.targets, &config.namespace).await?;
     let servers = Servers::new(&config.server_pids, &config.server_dirs)?;
+    // Skip the warmup if it would leave open workflows behind, or would have to wait for schedules to become due.
     if config.warmup > 0 && !config.scenario.leaves_open() && config.scenario != Scenario::Schedules {
         let warm = Config {
             count: config.warmup,
@@ -125,14 +130,14 @@ pub async fn run(config: Config) -> anyhow::Result<Report> {
     Ok(Report::new(&config, &pass.outcomes, &measured, &checked))
 }
 
-/// One execution of a scenario: either the warmup or the measured run.
+/// One execution of a scenario: either the warmup or the measurement.
 struct Pass {
     config: Arc<Config>,
     client: Client,
     plan: Arc<Plan>,
     outcomes: Arc<Outcomes>,
     workers: Option<Workers>,
-    /// Deletes the Nexus endpoint that this pass has created.
+    /// The request that deletes the Nexus endpoint, if this pass has created one.
     endpoint: Option<DeleteNexusEndpointRequest>,
 }
 
@@ -179,8 +184,8 @@ impl Pass {
         if scenario.has_workers() {
             self.start_workers();
         }
-        let is_calls = scenario.calls().is_some();
-        if is_calls || scenario == Scenario::Schedules {
+        let measures_calls = scenario.calls().is_some();
+        if measures_calls || scenario == Scenario::Schedules {
             // Before measuring, create the schedules, or start the workflows that will receive the calls.
             self.start_all().await?;
         }
@@ -196,7 +201,7 @@ impl Pass {
         let before = servers.read();
         let retries = self.client.retries();
         let started_at = Instant::now();
-        if is_calls {
+        if measures_calls {
             load::call_all(&self.config, &self.client, &self.plan, &self.outcomes).await?;
         } else if scenario != Scenario::Schedules {
             self.start_all().await?;
@@ -212,8 +217,8 @@ impl Pass {
                 self.outcomes
                     .expect_in_order(numbers.map(|number| self.plan.priority(number)));
             }
-            if scenario.is_spread() {
-                load::visit_all(&self.config, &self.client, &self.plan, &self.outcomes).await?;
+            if scenario.has_queue_per_workflow() {
+                load::poll_each_queue(&self.config, &self.client, &self.plan, &self.outcomes).await?;
             } else {
                 self.start_workers();
             }
@@ -229,7 +234,7 @@ impl Pass {
         if let Some(progress) = progress {
             progress.abort();
         }
-        if is_calls && !scenario.has_workers() && self.plan.workflows() > 0 {
+        if measures_calls && !scenario.has_workers() && self.plan.workflows() > 0 {
             // Start the workers now, so that each workflow can verify how many signals it received.
             self.start_workers();
             self.outcomes.wait_all().await?;

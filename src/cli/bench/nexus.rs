@@ -1,4 +1,5 @@
-//! The endpoint and the handler of the `nexus` scenario. The handler echoes its input synchronously.
+//! The endpoint and the handler of the `nexus` scenario of `bristlecone bench`. The handler echoes its input
+//! synchronously.
 
 use bristlecone_proto::temporal::api::nexus::v1::start_operation_response::{Sync, Variant};
 use bristlecone_proto::temporal::api::nexus::v1::{
@@ -14,7 +15,8 @@ use super::client::Client;
 use super::plan::Plan;
 use super::worker::POLL_TIMEOUT;
 
-/// Creates an endpoint that has the name of the plan's task queue and targets it. Returns the request that deletes it.
+/// Creates an endpoint that targets the benchmark's task queue, and is named after that queue. Returns the request that
+/// deletes the endpoint.
 ///
 /// # Errors
 /// The server rejects the endpoint, for example because the caller is not a cluster admin.

@@ -1,4 +1,6 @@
-//! Records the outcome and latencies of each workflow.
+//! Records the outcome and latencies of each workflow in `bristlecone bench`. The load generator and the workers write
+//! here, and the report reads the totals. A call is *due* when the generator should send it, and latency is measured
+//! from that time.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +17,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Largest recordable latency: one hour, in microseconds.
 const LATENCY_MAX: u64 = 3_600_000_000;
 
-/// The state of a run's workflows, indexed by workflow number.
+/// The state of a benchmark's workflows, indexed by workflow number.
 #[derive(Debug)]
 pub struct Outcomes {
     started_at: Instant,
@@ -69,6 +71,7 @@ pub struct Latencies {
 
 impl Default for Latencies {
     fn default() -> Self {
+        // Keep three significant digits.
         let histogram = || Histogram::new_with_bounds(1, LATENCY_MAX, 3).expect("the bounds are in order");
         Self {
             start: histogram(),
@@ -215,7 +218,7 @@ impl Outcomes {
         let waiting = inner.waiting.remove(&number);
         let all = inner.workflows.len() as u64;
         drop(inner);
-        // At a fixed rate, the receiver has already been dropped.
+        // Ignore a failed send: at a fixed rate, nobody waits for the workflow, and the receiver has been dropped.
         waiting.map(|done| done.send(()));
         if self.completed.fetch_add(1, Ordering::Relaxed) + 1 == all {
             self.finished.notify_one();
@@ -235,7 +238,7 @@ impl Outcomes {
             }
             if timeout(STALL_TIMEOUT, self.finished.notified()).await.is_err() && self.completed_count() == before {
                 bail!(
-                    "{before} of {all} workflows have completed, and none in the last {} s",
+                    "the benchmark has stalled: {before} of {all} workflows have completed, and none in the last {} s",
                     STALL_TIMEOUT.as_secs()
                 );
             }

@@ -32,7 +32,7 @@ const SIGNALS_MAX: u64 = 9_000;
 const RECEIVERS: u64 = 1_000;
 /// Updates per workflow. The API's default limit is 2,000.
 const UPDATES_MAX: u64 = 1_000;
-/// Minimum number of workflows to update, because each allows only ten updates in flight.
+/// Minimum number of workflows to update, because each workflow allows only ten updates in flight.
 const UPDATED_MIN: u64 = 100;
 const ACTIVITY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -90,11 +90,11 @@ impl Scenario {
 
     /// Returns whether all workflows start before any worker runs.
     pub fn is_backlog(self) -> bool {
-        matches!(self, Self::Backlog | Self::Priorities) || self.is_spread()
+        matches!(self, Self::Backlog | Self::Priorities) || self.has_queue_per_workflow()
     }
 
     /// Returns whether no two workflows share a task queue.
-    pub fn is_spread(self) -> bool {
+    pub fn has_queue_per_workflow(self) -> bool {
         matches!(self, Self::Queues | Self::Namespaces)
     }
 
@@ -118,7 +118,8 @@ impl Scenario {
         matches!(self, Self::Noop | Self::Latency | Self::Schedules) || self.is_backlog()
     }
 
-    /// Returns whether a closed loop waits for each workflow to complete before starting the next.
+    /// Returns whether a closed loop, which keeps a fixed number of operations in flight, waits for each workflow to
+    /// complete before starting the next.
     pub fn waits(self) -> bool {
         self.has_workers() && self.calls().is_none() && !matches!(self, Self::Open | Self::Schedules)
     }
@@ -136,11 +137,11 @@ impl Scenario {
     }
 }
 
-/// A scenario together with the parameters of one run.
+/// A scenario together with the parameters of one benchmark run.
 #[derive(Debug)]
 pub struct Plan {
     pub scenario: Scenario,
-    /// A random prefix that makes this run's ids unique.
+    /// A random prefix that makes this benchmark run's ids unique.
     pub run: String,
     pub queue: String,
     payload_bytes: usize,
@@ -198,7 +199,7 @@ impl Plan {
     }
 
     /// Returns pseudorandom bytes that depend only on `name`. Each use needs its own name: storage would compress a
-    /// repeated payload, and the sizes that a run reports would be too low.
+    /// repeated payload, and the sizes that the benchmark reports would be too low.
     pub fn payload(&self, name: impl AsRef<[u8]>) -> Payloads {
         let seed = xxh3_64(name.as_ref());
         let words = (0..u64::MAX).map(|index| xxh3_64_with_seed(&index.to_le_bytes(), seed));
@@ -362,6 +363,7 @@ impl Plan {
         }
     }
 
+    /// Returns `command` in the workflow's first task, and no command in later tasks.
     fn first(&self, progress: &Progress, command: Command) -> Vec<Command> {
         if progress.tasks == 0 { vec![command] } else { Vec::new() }
     }

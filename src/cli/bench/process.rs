@@ -1,4 +1,4 @@
-//! Measures the server's CPU time, memory and disk usage.
+//! Measures the server's CPU time, memory and disk usage, for `bristlecone bench --server-pid` and `--server-dir`.
 //!
 //! # Contract
 //! Process measurements need Linux's `/proc`; on other systems, passing a pid is an error. CPU time is the user and
@@ -53,7 +53,7 @@ impl Servers {
             ensure!(cpu(*pid).is_some(), "process {pid} does not exist on this machine");
         }
         for dir in dirs {
-            fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
+            fs::read_dir(dir).with_context(|| format!("cannot read --server-dir {}", dir.display()))?;
         }
         Ok(Self {
             pids: pids.to_vec(),
@@ -87,6 +87,7 @@ impl Servers {
 
 fn disk(path: &Path) -> i64 {
     let Ok(meta) = fs::symlink_metadata(path) else { return 0 };
+    // `blocks` counts units of 512 bytes, whatever the file system's block size.
     let own = i64::try_from(meta.blocks() * 512).unwrap_or(i64::MAX);
     if !meta.is_dir() {
         return own;

@@ -1,4 +1,4 @@
-//! Benchmark output: a table, a JSON report and a progress bar.
+//! The output of `bristlecone bench`: a table, a JSON report and a progress bar.
 
 use std::fmt::{self, Display};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub struct Report {
     pub build: &'static str,
     /// The API addresses that were used.
     pub targets: Vec<String>,
-    /// Number of operations in flight, for a closed loop.
+    /// Number of operations in flight, unless the load had a fixed rate.
     pub concurrency: Option<usize>,
     /// Requested operations per second, for a fixed rate.
     pub rate: Option<f64>,

@@ -1,4 +1,4 @@
-//! Creates and deletes the schedules of the `schedules` scenario. Each fires once.
+//! Creates and deletes the schedules of the `schedules` scenario of `bristlecone bench`. Each schedule fires once.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{CreateScheduleReques
 use super::client::Client;
 use super::plan::Plan;
 
-/// Long enough that no schedule is due twice during a run.
+/// Long enough that no schedule is due twice during a benchmark.
 const INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// Creates the schedule with this number.
@@ -22,6 +22,7 @@ const INTERVAL: Duration = Duration::from_secs(86_400);
 /// # Errors
 /// Fails if the RPC fails permanently.
 pub async fn create(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()> {
+    // The phase makes the daily interval fall on the schedule's due time.
     let phase = Duration::from_secs(plan.due(number) % INTERVAL.as_secs());
     let workflow = NewWorkflowExecutionInfo {
         workflow_id: plan.schedule_id(number),

@@ -43,13 +43,18 @@ pub async fn page(client: &Client, number: u64) -> anyhow::Result<()> {
         .collect();
     ensure!(
         starts.is_sorted_by(|one, next| one >= next),
-        "list results are out of order"
+        "the server did not list the workflows in the order of the query {:?}",
+        request.query
     );
     let fits = listed
         .executions
         .iter()
         .all(|found| found.status() == status && found.r#type.as_ref().is_some_and(|kind| kind.name == "bench"));
-    ensure!(fits, "list results do not match the query");
+    ensure!(
+        fits,
+        "the server listed a workflow that does not match the query {:?}",
+        request.query
+    );
     Ok(())
 }
 

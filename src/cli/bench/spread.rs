@@ -1,4 +1,5 @@
-//! The `queues` and `namespaces` scenarios, in which each workflow has a task queue or a namespace of its own.
+//! The `queues` and `namespaces` scenarios of `bristlecone bench`, in which each workflow has a task queue or a
+//! namespace of its own.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use super::plan::{Plan, Progress, Scenario};
 use super::worker::POLL_TIMEOUT;
 
 const RETENTION: Duration = Duration::from_secs(86_400);
-/// Polls for one workflow. A second is needed only if a node stops or stalls.
+/// The most polls for one workflow's task. A second poll is needed only if a node stops or stalls.
 const POLLS_MAX: usize = 3;
 
 /// Returns the namespace of a workflow.
@@ -72,7 +73,8 @@ pub async fn register(client: &Client, plan: &Plan, number: u64) -> anyhow::Resu
 /// Fails if the workflow is still open after a few polls, or a call fails permanently.
 pub async fn complete(client: &Client, plan: &Plan, number: u64) -> anyhow::Result<()> {
     for _ in 0..POLLS_MAX {
-        // A task that is not found has either timed out, or was completed by an attempt whose response was lost.
+        // A task that is not found has either timed out, or was completed by an attempt whose response was lost. So
+        // check whether the workflow has closed before polling again.
         if try_complete(client, plan, number).await? || is_closed(client, plan, number).await? {
             return Ok(());
         }

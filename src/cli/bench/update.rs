@@ -1,4 +1,4 @@
-//! The worker's update handler, which accepts every update and echoes its input.
+//! The update handler of the workers in `bristlecone bench`. It accepts every update and echoes its input.
 
 use bristlecone_proto::Name;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;

@@ -1,4 +1,5 @@
-//! The built-in workers. They execute the plan using the same RPCs as an SDK worker.
+//! The built-in workers of `bristlecone bench`. They run the workflows that the scenario's `Plan` defines, using the
+//! same RPCs as an SDK worker.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -188,7 +189,7 @@ impl Worker {
         };
         if let Some(cache) = &self.cache {
             let mut cache = cache.lock();
-            // This task's completion event arrives with the next task.
+            // Cache the progress without this task's own results, because their events arrive with the next task.
             match decision.completes {
                 true => cache.remove(&execution.run_id),
                 false => cache.insert(execution.run_id, progress),
@@ -206,7 +207,8 @@ impl Worker {
         };
         let response = match completed.await {
             Ok(response) => response,
-            // The task timed out, or an earlier attempt succeeded but its response was lost.
+            // The task timed out, or an earlier attempt succeeded but its response was lost. If this was the workflow's
+            // last task, ask the server which of the two happened.
             Err(status) if status.code() == Code::NotFound => {
                 if let Some(number) = finished
                     && self

@@ -1,4 +1,4 @@
-//! A certificate authority that issues server and client certificates.
+//! A certificate authority that issues server and client certificates, for the `bristlecone cert` commands.
 //!
 //! Keys are ECDSA P-256, which every SDK supports. Certificates have the key identifiers, key usages and constraints
 //! that strict verifiers demand.
@@ -43,6 +43,7 @@ impl Authority {
     /// Creates a CA. A random suffix keeps its name distinct from that of the CA that it may replace.
     pub fn create(name: &str) -> anyhow::Result<(Self, Issued)> {
         let mut params = params(&format!("{name} {:08x}", rand::random::<u32>()), expiry(CA_TTL_SECONDS))?;
+        // A path length of 0 means that this CA cannot sign intermediate CAs.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = new_key()?;
@@ -56,13 +57,15 @@ impl Authority {
         ))
     }
 
-    /// Loads `NAME.crt` and `NAME.key`. During a rotation the first holds several CAs, and the key selects one.
+    /// Loads `NAME.crt` and `NAME.key`. During a rotation, `NAME.crt` holds several CAs, and the one that matches the
+    /// key is used.
     pub fn load(dir: &Path, name: &str) -> anyhow::Result<Self> {
         let cert_path = dir.join(format!("{name}.crt"));
         let key_path = dir.join(format!("{name}.key"));
         let cert_name = cert_path.display();
         let key_name = key_path.display();
-        let files = Files::read([&cert_path, &key_path]).context("--dir must have been created by `cert init`")?;
+        let files = Files::read([&cert_path, &key_path])
+            .context("cannot read the CA; --dir must have been created by `cert init`")?;
         let key = files.pem(&key_path).private_key()?;
         let has_key = |der: &CertificateDer<'static>| {
             CertifiedKey::from_der(vec![der.clone()], key.clone_key(), &tls::provider()).is_ok()
@@ -76,8 +79,9 @@ impl Authority {
             "the CA in {cert_name} expired at {}; create a new one with `cert init` in another directory",
             format_time(not_after)
         );
-        let key =
-            KeyPair::try_from(&key).with_context(|| format!("convert {key_name} to PKCS#8 with `openssl pkey`"))?;
+        let key = KeyPair::try_from(&key).with_context(|| {
+            format!("cannot sign with the CA's key; convert {key_name} to PKCS#8 with `openssl pkey`")
+        })?;
         Ok(Self {
             issuer: Issuer::from_ca_cert_der(&der, key)?,
             not_after,

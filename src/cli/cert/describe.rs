@@ -56,7 +56,7 @@ fn text(path: &Path, info: &CertificateInfo, now: i64) -> String {
         ("Status", status(info, now).to_string()),
     ];
     let lines = fields.iter().filter(|(_, value)| !value.is_empty());
-    // A certificate from elsewhere could hold control characters for the terminal.
+    // Replace control characters, so that an untrusted certificate cannot control the terminal.
     let lines = lines.map(|(name, value)| format!("\n  {name:<8} {}", value.replace(char::is_control, "?")));
     format!("{}{}", path.display(), lines.collect::<String>())
 }

@@ -19,7 +19,7 @@ pub(super) struct NewFile {
 /// Writes all files under temporary names, and then renames them.
 ///
 /// # Errors
-/// One of them exists and `force` is not set, in which case nothing is written, or the file system fails.
+/// One of the files exists and `force` is not set, in which case nothing is written, or the file system fails.
 pub(super) fn write_all(files: &[NewFile], force: bool) -> anyhow::Result<()> {
     if !force && let Some(file) = files.iter().find(|file| file.path.symlink_metadata().is_ok()) {
         bail!(
@@ -38,7 +38,7 @@ pub(super) fn write_all(files: &[NewFile], force: bool) -> anyhow::Result<()> {
         .and_then(|()| for_all(NewFile::commit))
         .inspect_err(|_| {
             for file in files {
-                // It may never have been created, or have been renamed already.
+                // Ignore errors: the file may never have been created, or may have been renamed already.
                 drop(fs::remove_file(temporary(file)));
             }
         })

@@ -1,4 +1,5 @@
-//! `bristlecone cluster ca`: shows the CAs that nodes trust, and rotates the built-in one.
+//! `bristlecone cluster ca`: shows the CAs that nodes trust for TLS between them, and rotates the cluster's built-in
+//! CA. A rotation has several stages, and the cluster's *common stage* is the lowest that any member has reached.
 
 use std::time::Duration;
 
@@ -27,8 +28,8 @@ pub(crate) enum Command {
     Status(Target),
     /// Replace the built-in CA without downtime, and revoke all join tokens.
     ///
-    /// This locks out removed nodes permanently. It completes only when every member has taken part, so start or remove
-    /// members that are down. No node can join in the meantime.
+    /// This locks out removed nodes permanently. The rotation completes only when every member has taken part, so start
+    /// or remove members that are down. No node can join in the meantime.
     Rotate(RotateArgs),
 }
 

@@ -30,7 +30,8 @@ const RETRY: RetryPolicy = RetryPolicy::constant("command", Duration::from_milli
 const ATTEMPTS: u32 = 4;
 /// [`wait_with_retries`] does not retry if less time than this remains.
 const WAIT_MIN: Duration = Duration::from_millis(750);
-/// Room for the largest number of API keys, each with the largest number of namespaces.
+/// The largest response that is accepted. It fits a list of the maximum number of API keys, each with the maximum
+/// number of namespaces.
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
 
 /// A connected client of the admin service.
@@ -169,7 +170,8 @@ pub(crate) async fn wait_with_retries<T>(
     }
 }
 
-/// The admin service uses these two codes for limits and conflicts that the operator must resolve.
+/// Returns whether to repeat a call. `RESOURCE_EXHAUSTED` and `ABORTED` are not retried, because the admin service uses
+/// them for limits and conflicts that the operator must resolve.
 fn is_retryable(status: &Status) -> bool {
     is_transient(status) && !matches!(status.code(), Code::ResourceExhausted | Code::Aborted)
 }
@@ -198,7 +200,7 @@ pub(crate) fn find(status: &ClusterStatusResponse, node: &str) -> anyhow::Result
     if let Ok(id) = node.parse::<u64>() {
         ensure!(
             status.members.iter().any(|member| member.node_id == id),
-            "the cluster has no node {id}"
+            "the cluster has no node {id}; see `bristlecone cluster members`"
         );
         return Ok(id);
     }
@@ -208,7 +210,7 @@ pub(crate) fn find(status: &ClusterStatusResponse, node: &str) -> anyhow::Result
         .filter(|m| m.name == node && m.state() != State::Removed);
     match (named.next(), named.next()) {
         (Some(member), None) => Ok(member.node_id),
-        (None, _) => bail!("the cluster has no node named {node}"),
+        (None, _) => bail!("the cluster has no node named {node}; see `bristlecone cluster members`"),
         (Some(_), Some(_)) => bail!("several nodes are named {node}; use the node id"),
     }
 }

@@ -15,7 +15,7 @@ use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Number of replicas per shard: 1, 3 or 5. Replicas are then added or dropped while the cluster serves.
+    /// Number of replicas per shard: 1, 3 or 5. The cluster adds or removes replicas without downtime.
     #[arg(long, value_name = "N")]
     replication_factor: Option<u32>,
     /// Prefer the nodes with this `region` label for shard leaders and task queue brokers. An empty name removes the
@@ -45,8 +45,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     if change != ConfigurePlacement::default() {
         return apply(&args.target, change).await;
     }
-    // The status needs no quorum and no admin role.
-    let cluster = args.target.status().await?.cluster.unwrap_or_default();
+    // With no change to make, read the settings from the status, which needs no quorum and no admin role.
+    let status = args.target.status().await?;
+    let cluster = status.cluster.required("ClusterStatusResponse.cluster")?;
     print_settings(args.target.output, cluster.replication_factor, &settings(&cluster));
     Ok(Outcome::Done)
 }

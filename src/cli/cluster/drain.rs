@@ -13,7 +13,7 @@ use super::client::{
 pub(crate) struct Args {
     /// Node id or name.
     node: String,
-    /// How long to wait for leadership to move.
+    /// How long to wait for leadership to move to other nodes.
     #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = crate::duration::timeout)]
     timeout: Duration,
     #[command(flatten)]

@@ -9,7 +9,7 @@ use super::Output;
 use super::client::Target;
 use crate::output::{print_json, print_line};
 
-/// With more problems than this, those that several groups share are combined.
+/// With more problems than this, a problem that several Raft groups share is shown once, with a few details.
 const PROBLEMS_LISTED_MAX: usize = 24;
 
 #[derive(Debug, clap::Args)]
@@ -81,7 +81,7 @@ pub(super) fn notes(view: &ClusterView) -> Vec<String> {
         .filter(|finding| finding.severity() == Severity::Warning);
     notes.extend(warnings.map(|warning| format!("warning: {}", warning.summary)));
     for finding in &view.findings {
-        // Several nodes can have the same problem.
+        // Several nodes can have the same problem, so print each remedy only once.
         let remedy = format!("remedy ({}): {}", finding.kind, finding.remedy);
         for line in std::iter::once(remedy).chain(finding.commands.iter().map(|command| format!("    {command}"))) {
             if !notes.contains(&line) {

@@ -1,5 +1,6 @@
 //! `bristlecone cluster hold`: suspends all of a cluster's workflows.
 
+use bristlecone_proto::Required;
 use bristlecone_proto::admin::HoldClusterRequest;
 use serde_json::json;
 
@@ -22,8 +23,8 @@ pub(super) async fn run(Args { read_only, target }: Args) -> anyhow::Result<Outc
     let response = call_with_retries(&target, async |admin| {
         admin.hold_cluster(HoldClusterRequest { read_only }).await
     });
-    let hold = response.await?.hold.unwrap_or_default();
-    let since = hold.since.unwrap_or_default().to_string();
+    let hold = response.await?.hold.required("HoldClusterResponse.hold")?;
+    let since = hold.since.required("Hold.since")?.to_string();
     match target.output {
         Output::Json => print_json(&json!({ "since": since, "read_only": hold.is_read_only })),
         Output::Table if hold.is_read_only => {

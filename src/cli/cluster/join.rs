@@ -38,7 +38,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         .await
         .map_err(rpc_error)?;
     let mut reported = Instant::now();
-    // Until the node is a member, its status is an error that says what it is waiting for.
+    // Until the node is a member, its status is an error that says what it is waiting for. So poll until the status
+    // succeeds.
     let node_id = loop {
         let failure = match args.target.status().await {
             Ok(status) => break status.answered_by,

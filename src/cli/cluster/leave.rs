@@ -26,6 +26,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut admin = args.target.connect(args.timeout).await?;
     let node_id = find(&status(&mut admin).await?, &args.node)?;
     let mut left = 0;
+    // Begin and wait in separate calls, so that retrying the wait cannot restart a leave that was cancelled.
     for step in [Step::Begin, Step::Wait] {
         let request = LeaveNodeRequest {
             node_id,

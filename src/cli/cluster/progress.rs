@@ -31,8 +31,8 @@ impl Progress {
         }
     }
 
-    /// Shows `text` if it is new, unless the output is JSON, and waits until the next poll is due. Returns false once
-    /// the timeout has passed.
+    /// Shows `text` if it has changed, at most once per `REPORT_INTERVAL` and never with JSON output. Then waits until
+    /// the next poll is due. Returns false once the timeout has passed.
     pub(crate) async fn wait(&mut self, text: String) -> bool {
         let now = Instant::now();
         if self.output == Output::Table && text != self.shown && now >= self.next_report {

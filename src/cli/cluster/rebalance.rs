@@ -47,7 +47,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut progress = Progress::new(args.target.output, args.timeout);
     loop {
         let (plan, view) = fetch(&mut admin).await?;
-        // A frozen cluster finishes only the steps that it has begun.
+        // A cluster with frozen placement finishes only the steps that it has begun, so stop waiting once none is in
+        // progress.
         let is_halted = view.frozen && !plan.steps.iter().any(|step| step.is_in_progress);
         if args.dry_run || is_halted || is_balanced(&plan) || !progress.wait(progress_text(&plan, &view)).await {
             print_plan(args.target.output, &plan, &view);
@@ -107,7 +108,7 @@ fn print_plan(output: Output, plan: &PlanRebalanceResponse, view: &ClusterView) 
         print_line(format_args!("waiting: {}", plan.obstacle));
     }
     if is_frozen {
-        print_line("`bristlecone cluster rebalance --unfreeze` ends the freeze");
+        print_line("run `bristlecone cluster rebalance --unfreeze` to resume balancing");
     }
 }
 
@@ -119,6 +120,7 @@ fn step_text(step: &RebalanceStep, view: &ClusterView) -> String {
             split.cut, split.child_group_id
         ),
         Some(Kind::MoveReplica(change)) => match (change.source, change.target) {
+            // Node id 0 means that the step has no source, or no target.
             (0, target) => format!("add a replica on {}", label(target)),
             (source, 0) => format!("drop the replica on {}", label(source)),
             (source, target) => format!("move a replica from {} to {}", label(source), label(target)),

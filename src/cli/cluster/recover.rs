@@ -1,4 +1,5 @@
-//! `bristlecone cluster recover`: turns the disks that survive a lost quorum into a backup.
+//! `bristlecone cluster recover`: turns the disks that survive a lost quorum into a backup, from which `backup restore`
+//! can create a new cluster. It needs no running node, and does not change the disks.
 
 mod text;
 

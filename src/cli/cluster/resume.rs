@@ -17,7 +17,8 @@ use super::Output;
 use super::client::{self, Admin, Target, rpc_error, with_deadline};
 use crate::output::{self, print_json, print_line};
 
-/// Includes the time for which the server counts expired runs, watches the source's backups, and checks their store.
+/// The call's timeout. It allows for the server to count expired runs, to watch whether the source still stores
+/// backups, and to check the backup store.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(120);
 /// A node of the source that does not respond in this time counts as stopped.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -128,7 +129,8 @@ async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Resul
     let ask = async |address: &String| {
         let mut admin = Admin::new(connection.connector.channel(address, Some(SOURCE_TIMEOUT)).ok()?);
         let status = timeout(SOURCE_TIMEOUT, client::status(&mut admin)).await.ok()?;
-        // The other site may have its own CA and keys.
+        // The old cluster may have its own CA and keys, so a failed call does not prove that it has stopped. Warn if
+        // its address still accepts connections.
         if let Err(error) = &status
             && matches!(timeout(SOURCE_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
         {
@@ -138,11 +140,12 @@ async fn check_source_nodes(target: &Target, restore: &Restore) -> anyhow::Resul
             ));
         }
         let status = status.ok()?;
+        // A node that has seen a takeover record runs no workflows, so it counts as stopped.
         if status.replaced_by.is_some() {
             return None;
         }
         let cluster = status.cluster?;
-        // The new cluster may have the same addresses.
+        // Compare the ids, because the new cluster may have reused the old cluster's addresses.
         (cluster.cluster_id == *source).then(|| (address.clone(), cluster))
     };
 

@@ -19,7 +19,8 @@ pub(crate) struct Args {
     target: Target,
     #[command(flatten)]
     criteria: Criteria,
-    /// Refresh the status until interrupted, and add throughput and latency. If the node fails, ask another member.
+    /// Refresh the status until interrupted, and add throughput and latency. If the node fails, the command switches to
+    /// another member.
     #[arg(long)]
     watch: bool,
     /// Time between refreshes, such as 5s. A node collects new reports about once a second.
@@ -40,7 +41,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     Ok(health::outcome(&view))
 }
 
-/// A number without a unit is in seconds, as for `watch -n`.
+/// Parses `--interval`. A number without a unit is in seconds, as for `watch -n`.
 fn parse_interval(text: &str) -> Result<Duration, &'static str> {
     let interval = crate::duration::parse(text)
         .or_else(|_| crate::duration::parse(&format!("{text}s")))

@@ -1,4 +1,5 @@
-//! `bristlecone cluster token`: generates, creates, lists and revokes join tokens.
+//! `bristlecone cluster token`: generates, creates, lists and revokes *join tokens*, the secrets with which new nodes
+//! join a cluster that uses TLS between nodes.
 
 use anyhow::ensure;
 use bristlecone_base::tls::format_time;
@@ -32,7 +33,7 @@ pub(crate) enum Command {
     List(Target),
     /// Invalidate a token permanently. Nodes that have joined with it are not affected.
     Revoke {
-        /// The token's id, as `list` shows it.
+        /// The token's id, as shown by `cluster token list`.
         #[arg(value_name = "ID")]
         id: String,
         #[command(flatten)]
@@ -93,7 +94,7 @@ async fn print_list(target: &Target) -> anyhow::Result<()> {
 }
 
 async fn revoke(id: String, target: &Target) -> anyhow::Result<()> {
-    // The server would write the argument to its audit log.
+    // Refuse a whole token here, because the server would write it to its audit log.
     ensure!(
         token::parse(&id).is_err(),
         "this is a token, not its id; see `bristlecone cluster token list`"
@@ -111,5 +112,6 @@ async fn revoke(id: String, target: &Target) -> anyhow::Result<()> {
 }
 
 fn expiry(info: &JoinTokenInfo) -> Option<String> {
+    // 0 means that the token never expires.
     (info.expires != 0).then(|| format_time(info.expires))
 }

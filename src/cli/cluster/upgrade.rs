@@ -1,12 +1,11 @@
-//! `bristlecone cluster upgrade`: shows the progress of a rolling upgrade, and finalizes it.
+//! `bristlecone cluster upgrade`: shows the progress of a rolling upgrade, and finalizes it. Finalizing raises the
+//! cluster's feature level, which determines the data formats that it uses, to the *target level*.
 
-use anyhow::anyhow;
 use bristlecone_proto::admin::{
     FinalizeUpgradeRequest, FinalizeUpgradeResponse, MemberLevels, UpgradeStatusRequest, UpgradeStatusResponse,
 };
 use clap::Subcommand;
 use serde_json::{Value, json};
-use tonic::{Code, Status};
 
 use super::super::{Outcome, help};
 use super::client::{REQUEST_TIMEOUT, Target, rpc_error};
@@ -36,7 +35,7 @@ async fn status(target: &Target) -> anyhow::Result<Outcome> {
     let status = admin
         .upgrade_status(UpgradeStatusRequest {})
         .await
-        .map_err(upgrade_error)?
+        .map_err(rpc_error)?
         .into_inner();
     match target.output {
         Output::Json => print_json(&to_json(&status)),
@@ -54,7 +53,7 @@ async fn finalize(target: &Target) -> anyhow::Result<Outcome> {
     let response = admin
         .finalize_upgrade(FinalizeUpgradeRequest {})
         .await
-        .map_err(upgrade_error)?;
+        .map_err(rpc_error)?;
     let FinalizeUpgradeResponse {
         previous_level,
         feature_level,
@@ -148,13 +147,4 @@ fn print_table(status: &UpgradeStatusResponse) {
         "Feature level: {}\n\n{rows}\n\n{summary}",
         status.feature_level
     ));
-}
-
-fn upgrade_error(status: Status) -> anyhow::Error {
-    match status.code() {
-        Code::Unimplemented => {
-            anyhow!("the server at this address has no feature levels; pass the --address of an upgraded node")
-        }
-        _ => rpc_error(status),
-    }
 }

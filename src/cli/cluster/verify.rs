@@ -32,7 +32,8 @@ pub(crate) struct Args {
 #[derive(Debug, Default, Serialize)]
 struct GroupResult {
     group: u64,
-    /// One of `equal`, `incomplete`, `repairing` and `disputed`.
+    /// One of `equal`, `incomplete` (a replica was skipped), `repairing` (a replica differs from the majority) and
+    /// `disputed` (replicas differ, and no majority agrees).
     result: &'static str,
     rows: u64,
     bytes: u64,
@@ -46,8 +47,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let style = ProgressStyle::with_template("{bar:40} {pos}/{len} groups, {msg}")?;
     let bar = ProgressBar::new(0).with_style(style);
     let mut results: Vec<GroupResult> = Vec::new();
-    // List the groups again after each pass, because a shard may have split before it was checked. Stop at a
-    // difference, which may have made the node restart.
+    // List the groups again after each pass, because a shard may have split before it was checked. Stop after a pass in
+    // which some group was not equal, because a difference may have made the node restart.
     while results.iter().all(|group| group.result == "equal") {
         let mut groups = wanted_groups(&args).await?;
         groups.retain(|group| results.iter().all(|result| result.group != *group));
@@ -110,7 +111,8 @@ async fn check_group(target: &Target, group_id: u64, bar: &ProgressBar) -> anyho
 }
 
 async fn check_part(target: &Target, request: CheckReplicasRequest) -> anyhow::Result<CheckReplicasResponse> {
-    // A check can outlast the maximum age of a connection, and the client fails the first call after GOAWAY.
+    // A check can outlast the maximum age of a connection, and the client fails the first call after the server's
+    // GOAWAY. So open a new connection for each part.
     let mut admin = target.connect(CHECK_TIMEOUT).await?;
     match admin.check_replicas(with_deadline(request, CHECK_TIMEOUT)).await {
         Ok(response) => Ok(response.into_inner()),

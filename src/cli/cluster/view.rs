@@ -8,7 +8,7 @@ use comfy_table::Table;
 
 use super::{health, table};
 
-/// The most rows in the table of groups.
+/// The most rows in the table of groups: the meta group and 16 shards.
 const GROUPS_LISTED_MAX: usize = 17;
 
 /// Returns the text of `cluster status`: the tables, the verdict and the notes.
@@ -169,6 +169,7 @@ pub(crate) fn list<T: Display>(items: &[T]) -> String {
     }
 }
 
+/// Formats bytes in the smallest unit that needs at most four digits.
 pub(crate) fn size(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut rest = bytes;
@@ -181,6 +182,7 @@ pub(crate) fn size(bytes: u64) -> String {
     format!("{bytes}B")
 }
 
+/// Formats seconds in the largest unit of which there are at least two, rounding down.
 pub(crate) fn period(seconds: i64) -> String {
     match seconds {
         ..120 => format!("{seconds}s"),

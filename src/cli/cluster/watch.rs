@@ -1,8 +1,9 @@
 //! `bristlecone cluster status --watch`: repeats the status, with throughput and latency, until it is interrupted.
 //!
 //! # Contract
-//! A terminal is redrawn. Any other output is appended to and has no escape sequences, and JSON has one document per
-//! line. A failed refresh is reported and retried. Ctrl-C and a closed pipe end the command with exit code 0.
+//! On a terminal, each refresh redraws the screen. Elsewhere, each refresh is appended without escape sequences. JSON
+//! output has one document per line. A failed refresh is reported and retried. Ctrl-C and a closed pipe end the command
+//! with exit code 0.
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -28,12 +29,13 @@ use super::view::render;
 use crate::connection::Connection;
 use crate::output::{print_line, print_text};
 
-/// A node that takes longer counts as failed. A working node responds within two seconds, even if its peers hang.
+/// A node that takes longer than this to respond counts as failed. A working node responds within two seconds, even if
+/// its peers hang.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Statistics that are older than this are stale, and are not shown.
 const POINT_AGE_SECONDS_MAX: i64 = 10;
 
-/// Fetches the status from one node for as long as that works, and then from any other.
+/// Fetches the status from one node for as long as that works, and then from any other node.
 struct Source {
     connection: Connection,
     current: Option<Admin>,
@@ -156,7 +158,7 @@ impl Source {
         let (admin, status) = self
             .ask(AdminServiceClient::new(connector.channel(address, None)?))
             .await?;
-        // An advertised address may lead elsewhere from this machine.
+        // Check the cluster's id, because from this machine an advertised address may lead to another cluster.
         let cluster_id = |status: &ClusterStatusResponse| status.cluster.as_ref().map(|own| own.cluster_id.clone());
         let is_expected = self
             .latest
@@ -185,7 +187,8 @@ impl Source {
     }
 }
 
-/// The figures come last, so that they stay on the screen if the tables are too long for it.
+/// Returns the output of one refresh. Throughput and latency come last, so that they stay on the screen if the tables
+/// are too long for it.
 fn status_frame(
     status: &ClusterStatusResponse,
     criteria: Criteria,

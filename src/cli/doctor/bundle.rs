@@ -1,9 +1,10 @@
-//! Writes a support bundle: a compressed tar file with a report, the cluster's status and each node's details.
+//! Writes the support bundle of `bristlecone doctor --bundle`: a compressed tar file with a report, the cluster's
+//! status and each node's details.
 //!
 //! # Contract
 //! - The file is new, and only its owner can read it. It is removed unless it is completed.
-//! - Every protobuf message passes through `scrub`, except for a node's details, which the node itself has scrubbed.
-//!   Error messages and environment variables are never written.
+//! - Every protobuf message passes through `scrub`, which removes secrets and user data, except for a node's details,
+//!   which the node itself has scrubbed. Error messages and environment variables are never written.
 //! - A part that cannot be collected, or that exceeds the size limit, is listed in the manifest. The rest is written.
 
 use std::fs::{File, OpenOptions};
@@ -67,7 +68,7 @@ impl Bundle {
     /// Creates the file.
     ///
     /// # Errors
-    /// It exists, or cannot be created.
+    /// The file exists already, or cannot be created.
     pub fn create(path: &Path) -> anyhow::Result<Self> {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
         let file = file.with_context(|| format!("cannot create the bundle {}", path.display()))?;
@@ -112,7 +113,8 @@ impl Bundle {
 
     /// Adds the report, the status and the measurements.
     pub fn add_evidence(&mut self, evidence: &Evidence, criteria: Criteria) -> anyhow::Result<()> {
-        // The problems in the response quote the nodes' error messages. The report derives them again, without those.
+        // The problems in the response quote the nodes' error messages. So drop them, and let the report derive them
+        // again from the scrubbed status.
         let status = scrubbed(&ClusterStatusResponse {
             problems: Vec::new(),
             ..evidence.status.clone()

@@ -90,7 +90,7 @@ fn release_of<'a>(evidence: &'a Evidence, member: &'a Member) -> (&'a str, Featu
         .nodes
         .get(&member.node_id)
         .and_then(|reply| reply.node.as_ref());
-    // A node that is repairing its state store reports no version.
+    // A node that is repairing its state store reports no version, so use the member's record for it too.
     match reported.filter(|node| !node.version.is_empty()) {
         Some(node) => (
             &node.version,
@@ -166,7 +166,7 @@ fn feature_level(evidence: &Evidence) -> Check {
         .warn_if(level > FEATURE_LEVEL_MAX, "Use a newer CLI.")
 }
 
-/// Checks only that backups are scheduled. Late and failing ones are among the cluster's problems.
+/// Checks only that backups are scheduled. Late and failing backups are reported among the cluster's problems.
 fn backups(evidence: &Evidence) -> Check {
     if is_development_server(&evidence.status) {
         return Check::skipped("backups", "a development server");

@@ -23,13 +23,14 @@ impl Evidence {
     /// Queries the first node that accepts a connection.
     ///
     /// # Errors
-    /// The failed check, if not even the cluster's status can be read.
+    /// Returns a failed check if not even the cluster's status can be read.
     pub async fn gather(target: &Target) -> Result<(Admin, Self), Box<Check>> {
         let mut admin = target.connect(REQUEST_TIMEOUT).await.map_err(|error| {
             let remedy = format!("Check --address and the TLS flags, and that the node is running. {OFFLINE_ADVICE}");
             failed("connection", "no connection to any node", &remedy).with_error(error)
         })?;
-        // Measure first. A node that hangs delays that, and the status would be stale by the end.
+        // Fetch the measurements before the status. A node that hangs delays the measurements, and an earlier status
+        // would be stale by then.
         let diagnosis = client::retry(&mut admin, async |admin| admin.diagnose(DiagnoseRequest {}).await).await;
         let status = async |admin: &mut Admin| admin.cluster_status(ClusterStatusRequest::default()).await;
         let status = client::retry(&mut admin, status).await.map_err(no_status)?;

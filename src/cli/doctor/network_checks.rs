@@ -7,11 +7,11 @@ use bristlecone_proto::diagnostics::{Measurements, Peer};
 use super::evidence::Evidence;
 use super::report::{Check, milliseconds};
 
-/// A synchronized clock is off by a few milliseconds at most.
+/// A larger clock offset is a warning. A synchronized clock is off by a few milliseconds at most.
 const OFFSET_WARNING_US: u64 = 100_000;
-/// A node with a larger offset does not lead.
+/// A larger clock offset is a failure, because such a node does not lead any Raft group.
 const OFFSET_FAILURE_US: u64 = CLOCK_SKEW_NANOS_MAX.unsigned_abs() / 1_000;
-/// Every commit waits for a round trip.
+/// A slower round trip to a peer is a warning, because every commit waits for a round trip.
 const ROUND_TRIP_WARNING_US: u64 = 100_000;
 
 /// Compares a node's clock with the median of all clocks.
@@ -26,9 +26,11 @@ pub(super) fn clock(diagnosis: &DiagnoseResponse, node_id: u64) -> Check {
     if leads.is_empty() {
         return Check::skipped("clock", "no other clock to compare with");
     }
+    // Include the node's own clock, whose lead over itself is 0.
     leads.push(0);
     leads.sort_unstable();
-    // Of two middle values, take the larger offset. If the clocks are split evenly, neither half has a majority.
+    // With an even number of clocks there are two middle values. Take the larger offset, because if the clocks are
+    // split evenly, neither half has a majority.
     let middle = [(leads.len() - 1) / 2, leads.len() / 2]
         .into_iter()
         .filter_map(|index| leads.get(index).copied());
@@ -53,7 +55,7 @@ pub(super) fn clock(diagnosis: &DiagnoseResponse, node_id: u64) -> Check {
 }
 
 /// Returns how far the node's clock is ahead of the peer's, in microseconds. Network delay makes each side see the
-/// other as behind, so it cancels out if both sides have received a heartbeat.
+/// other as behind, so averaging the two views cancels the delay. That needs both sides to have received a heartbeat.
 fn lead_over(diagnosis: &DiagnoseResponse, node_id: u64, peer: &Peer) -> Option<i64> {
     let own_view = peer.clock_ahead_us?.saturating_neg();
     let mut peers_of_peer = diagnosis

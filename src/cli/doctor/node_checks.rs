@@ -10,7 +10,8 @@ use bristlecone_storage::vfs::Space;
 use super::report::{Check, Status, milliseconds};
 use crate::cluster::view::{period, size};
 
-/// An SSD syncs within a few milliseconds, also over a cloud's network. A spinning disk needs about 10 ms.
+/// A slower median sync is a warning. An SSD syncs within a few milliseconds, even as a cloud's network volume. A
+/// spinning disk needs about 10 ms.
 const SYNC_WARNING_US: u64 = 20_000;
 const SYNC_FAILURE_US: u64 = 500_000;
 const FREE_SPACE_WARNING_PERCENT: u64 = 10;
@@ -149,7 +150,8 @@ pub(super) fn memory(
     }
     let mut measured = format!("limit {}, {owner} {}", size(limit), size(available));
     measured.extend((resident > 0).then(|| format!(", {} in use", size(resident))));
-    // A development server has a fixed limit, and seldom reaches it.
+    // A development server has a fixed limit, and seldom reaches it, so exceeding the control group's limit is only a
+    // warning there.
     let is_enforced = cgroup_limit.is_some() && !is_development;
     Check::new(
         "memory",
@@ -194,7 +196,8 @@ pub(super) fn certificates(certificates: &[Certificate], now: i64) -> Vec<Check>
         let checks: Vec<_> = own
             .map(|certificate| (validity(name, certificate, now, remedy), certificate))
             .collect();
-        // All certificates of a chain are needed, but of several CAs one may be enough.
+        // All certificates of a chain are needed, but of several CAs one may be enough. So an invalid CA is only a
+        // warning if another CA is valid.
         let has_valid_ca = matches!(purpose, Purpose::ClientCa | Purpose::NodeCa)
             && checks.iter().any(|(check, _)| check.status != Status::Failed);
         let expiry = |certificate: &Certificate| certificate.not_after.unwrap_or_default().seconds;

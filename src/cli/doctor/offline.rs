@@ -84,7 +84,7 @@ async fn measure(dir: &Path, node: Option<&NodeConfig>) -> Measurements {
     )
     .measure()
     .await;
-    // The limits are those that a node would have, but the use is only this command's.
+    // A node would have the same limits as this command, but not the same usage, so report only the limits.
     Measurements {
         now: Some(SystemTime::now().into()),
         open_files: measured.open_files.map(|files| OpenFiles { used: None, ..files }),
@@ -197,6 +197,8 @@ fn ports(node: &NodeConfig, is_running: bool) -> Check {
 }
 
 fn port_problem(address: SocketAddr) -> Option<String> {
+    // Bind a free port to test the IP address, and connect to test the port, so that the node's own port is never
+    // bound.
     if TcpListener::bind((address.ip(), 0)).is_err() {
         return Some(format!("{} is not an address of this machine", address.ip()));
     }
@@ -205,7 +207,7 @@ fn port_problem(address: SocketAddr) -> Option<String> {
         .then(|| format!("{address} is in use"))
 }
 
-/// Reads the certificate files. The check of the configuration reports those that are unreadable.
+/// Reads the certificate files. The check of the configuration reports unreadable files, so they are skipped here.
 fn certificates(node: &NodeConfig) -> Vec<Certificate> {
     let external = match &node.peer_tls {
         Some(PeerTlsOptions::External(files)) => Some(files),

@@ -1,15 +1,16 @@
-//! Removes secrets and user data from our own messages, for a support bundle.
+//! Removes secrets and user data from our own messages, for the support bundle that `bristlecone doctor --bundle`
+//! writes.
 //!
 //! # Contract
-//! Numbers, flags, enums and times stay. Bytes are always removed. Text stays only in the fields of an allow-list, so a
-//! field that is added to a message later is left out until it is listed here.
+//! Numbers, booleans, enums and times stay. Bytes are always removed. Text stays only in the fields of an allow-list,
+//! so a field that is added to a message later is left out until it is listed here.
 
 use bristlecone_base::proto_json;
 use bristlecone_diagnostics::doctor::OMITTED;
 use bristlecone_proto::Name;
 use prost_reflect::{DynamicMessage, MapKey, Value};
 
-/// The fields whose text is a name or an address that the operator chose, or that the server composes of those.
+/// The fields whose text is a name or an address that the operator chose, or that the server composes from such names.
 const SHOWN: &[&str] = &[
     "bristlecone.admin.v1.ClusterStatusResponse.survives",
     "bristlecone.diagnostics.v1.Disk.file_system",

@@ -45,6 +45,7 @@ impl Lines {
         }
     }
 
+    /// Counts a line of this log statement, and returns whether it is within the rate limit.
     fn admit(&self, statement: &Metadata<'_>) -> bool {
         // Debug and configuration lines are triggered only by the operator, who needs all of them.
         if *statement.level() >= Level::DEBUG || statement.target().starts_with("bristlecone_config") {

@@ -1,5 +1,6 @@
-//! `bristlecone migrate abort`: aborts a migration or an export, or stops the migration proxy.
+//! `bristlecone migrate abort`: aborts a migration or an export, or stops forwarding the namespace's calls to Temporal.
 
+use bristlecone_proto::Required;
 use bristlecone_proto::migration::{AbortMigrationRequest, ListMigrationsRequest, Migration, Phase};
 use serde_json::json;
 
@@ -55,7 +56,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     Ok(Outcome::Done)
 }
 
-/// Says what the command deletes, in a text that ends before the namespace's runs. Returns `None` if that is nothing.
+/// Says what the command deletes, in an unfinished sentence to which the caller appends the number of runs. Returns
+/// `None` if the command deletes nothing.
 async fn describe_deletion(args: &Args, namespace: &str) -> anyhow::Result<Option<String>> {
     if args.stop_forwarding {
         return Ok(Some(format!(
@@ -69,11 +71,11 @@ async fn describe_deletion(args: &Args, namespace: &str) -> anyhow::Result<Optio
         admin.list_migrations(request.clone()).await
     })
     .await?;
-    let migration = listed
-        .migrations
-        .pop()
-        .and_then(|status| status.migration)
-        .unwrap_or_default();
+    let Some(status) = listed.migrations.pop() else {
+        return Ok(None);
+    };
+
+    let migration = status.migration.required("MigrationStatus.migration")?;
     Ok(if migration.phase().is_importing() {
         Some(format!(
             "Temporal keeps namespace {namespace}. This deletes its copy in this cluster, which has"

@@ -1,4 +1,5 @@
-//! `bristlecone migrate cutover`: requests the cutover, and waits for its outcome.
+//! `bristlecone migrate cutover`: requests the *cutover*, which makes this cluster the owner of a migrating namespace,
+//! and waits for its outcome.
 
 use std::time::Duration;
 
@@ -16,14 +17,16 @@ pub(crate) struct Args {
     /// [default: 5s].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     max_pause: Option<Duration>,
-    /// Refuse the cutover if a client has written to Temporal directly within this time [default: 30s].
+    /// Refuse the cutover if a client has bypassed this cluster and written to Temporal within this time [default:
+    /// 30s].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     quiet_for: Option<Duration>,
     /// How long to watch Temporal after the cutover for clients that still write to it [default: 10m].
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     watch_for: Option<Duration>,
-    /// Cut over even if workers have recently polled Temporal directly, without waiting up to 70s to see whether they
-    /// have stopped. If such a worker is still running, tasks run twice after the cutover.
+    /// Cut over even if workers have recently polled Temporal directly. Temporal keeps listing a worker that has
+    /// stopped, so by default the cutover waits for up to 70s, the longest that a poll lasts, to see whether the worker
+    /// polls again. If such a worker is still running, tasks run twice after the cutover.
     #[arg(long)]
     ignore_direct_workers: bool,
     /// Do not lock the namespace in Temporal. By default, the cutover deprecates the namespace there, which cannot be
@@ -61,21 +64,22 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             .unwrap_or_default();
         let question = format!(
             "This serves the copy of namespace {name}, which has {runs}. Temporal last had {} runs, and at least {} \
-             had changes that were not copied. Those changes and all later changes will be lost, and the activities \
-             that they recorded will run again.",
+             had changes that were not copied. Those changes and all later changes will be lost. Activities whose \
+             completion is among the lost changes will run again.",
             known.runs_total, known.backlog
         );
         args.confirmation.ask(question).await?;
     }
     let status = call_with_retries(target, async |admin| admin.cut_over_migration(request.clone()).await).await?;
     let cutover_of = |migration: &Migration| migration.cutover.clone().unwrap_or_default();
-    let number = status
+    let requested_number = status
         .migration
         .as_ref()
         .map_or(0, |migration| cutover_of(migration).number);
-    // An aborted cutover has ended only once Temporal's schedules run again.
+    // Cutovers are numbered, so ignore a status that still shows an earlier one. A cutover pauses Temporal's schedules,
+    // so an aborted cutover has ended only once those schedules run again.
     let has_ended = |migration: &Migration| {
-        cutover_of(migration).number >= number
+        cutover_of(migration).number >= requested_number
             && cutover_of(migration).finished.is_some()
             && !migration.has_paused_schedules
     };

@@ -10,7 +10,7 @@ use crate::cluster::client::{wait_with_retries, with_deadline};
 use crate::task_queue::Scope;
 use crate::{Outcome, duration};
 
-/// The node first creates the namespace in Temporal.
+/// The timeout of the first call, in which the node creates the namespace in Temporal.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
@@ -55,6 +55,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         target_namespace: args.temporal_namespace.unwrap_or_default(),
         dry_run: args.dry_run,
         options: Some(Options {
+            // 0 selects the server's default.
             rate: args.rate.unwrap_or(0),
             drain_timeout: args.drain_timeout.map(TryInto::try_into).transpose()?,
             pause_max: args.max_pause.map(TryInto::try_into).transpose()?,
@@ -68,7 +69,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let begin = async |left: Duration| admin.export_namespace(with_deadline(request.clone(), left)).await;
     let status = wait_with_retries(TIMEOUT, begin).await?;
     if args.dry_run {
-        return Ok(status::print_dry_run(target.output, status));
+        return status::print_dry_run(target.output, status);
     }
     let has_ended = |migration: &Migration| matches!(migration.phase(), Phase::Exported | Phase::ExportStopped);
     let status = status::wait(target, status, has_ended).await?;

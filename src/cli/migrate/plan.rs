@@ -162,7 +162,8 @@ fn print_table(options: &Options, plan: &Plan) {
     }
 }
 
-/// Findings of one kind are either all blockers or all notes.
+/// Prints the findings of one kind, if they are blockers and `is_blocking` is set, or notes and it is not. Findings of
+/// one kind are either all blockers or all notes, so the first decides.
 fn print_findings(findings: &Findings, is_blocking: bool) {
     let Some(first) = findings
         .examples
@@ -177,7 +178,7 @@ fn print_findings(findings: &Findings, is_blocking: bool) {
         first.kind
     ));
     for finding in &findings.examples {
-        // Ids come from Temporal's users, who must not control the terminal.
+        // Ids come from Temporal's users, so keep their control characters from reaching the terminal.
         let line = format!("{}: {}", finding.subject, finding.problem);
         print_line(format_args!("  {}", line.replace(char::is_control, "\u{fffd}")));
     }

@@ -10,7 +10,7 @@ use crate::cluster::client::{rpc_error, with_deadline};
 use crate::task_queue::Scope;
 use crate::{Outcome, duration};
 
-/// The node first checks the namespace in Temporal.
+/// The timeout of the first call, in which the node checks the namespace in Temporal.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
@@ -48,6 +48,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let request = StartMigrationRequest {
         namespace: args.scope.namespace()?,
         source: Some(args.temporal.endpoint()?),
+        // 0 keeps the rate of a running migration, and otherwise selects the default.
         rate: args.rate.unwrap_or(0),
         public_api: args.public_api,
         after_restore: args.after_restore,

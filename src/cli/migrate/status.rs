@@ -1,4 +1,7 @@
 //! `bristlecone migrate status`, and the functions with which the other commands wait for a migration and print it.
+//!
+//! A *finding* is something that the operator must know. A *direct* writer or worker calls Temporal without passing
+//! through this cluster.
 
 use std::time::Duration;
 
@@ -80,7 +83,9 @@ pub(super) async fn wait(
         sleep(POLL_INTERVAL).await;
         let problem = match fetch(target, &status.namespace).await {
             Ok(mut found) => {
-                let latest = found.pop().context("the namespace was deleted")?;
+                let latest = found
+                    .pop()
+                    .context("stopped waiting, because the namespace was deleted")?;
                 let migration = latest.migration.clone().required("MigrationStatus.migration")?;
                 let progress = migration.progress.clone().unwrap_or_default();
                 bar.set_length(progress.runs_total);
@@ -90,7 +95,8 @@ pub(super) async fn wait(
                     .progress
                     .as_ref()
                     .is_some_and(|earlier| earlier.bytes_copied != progress.bytes_copied);
-                // The node that responded may be behind the one that took the request.
+                // The node that responded may be behind the one that took the request, so ignore the status of an
+                // earlier attempt.
                 if migration.attempt >= known.attempt {
                     status = latest;
                     known = migration;
@@ -126,8 +132,8 @@ pub(super) fn print(output: Output, migrations: &[MigrationStatus]) {
 }
 
 /// Prints the result of an export's dry run.
-pub(super) fn print_dry_run(output: Output, status: MigrationStatus) -> Outcome {
-    let findings = status.migration.unwrap_or_default().findings;
+pub(super) fn print_dry_run(output: Output, status: MigrationStatus) -> anyhow::Result<Outcome> {
+    let findings = status.migration.required("MigrationStatus.migration")?.findings;
     let is_blocked = findings.iter().any(|finding| finding.kind() == Kind::Refused);
     match output {
         Output::Json => print_json(&json!({ "namespace": status.namespace, "findings": findings_json(&findings) })),
@@ -149,7 +155,7 @@ pub(super) fn print_dry_run(output: Output, status: MigrationStatus) -> Outcome 
             }
         }
     }
-    if is_blocked { Outcome::Unhealthy } else { Outcome::Done }
+    Ok(if is_blocked { Outcome::Unhealthy } else { Outcome::Done })
 }
 
 /// Returns the migration of a namespace, or all if the name is empty.
@@ -284,7 +290,8 @@ fn findings_json(findings: &[Finding]) -> Value {
         .collect()
 }
 
-/// The text may quote workflow ids and identities, which must not control the terminal.
+/// Formats a labeled line. The text may quote workflow ids and identities, so control characters are replaced to keep
+/// them from reaching the terminal.
 fn line(label: &str, text: &str) -> String {
     format!("  {label:<15}{}", text.replace(char::is_control, " "))
 }

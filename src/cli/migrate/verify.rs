@@ -1,4 +1,5 @@
-//! `bristlecone migrate verify`: requests a comparison of all histories, and waits for its result.
+//! `bristlecone migrate verify`: requests a comparison of every run in Temporal with its copy in this cluster, and
+//! waits for its result.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -57,7 +58,8 @@ pub(super) async fn run(Args { workflow_ids, scope }: Args) -> anyhow::Result<Ou
     })
 }
 
-/// Describes the workflows in a file through the cluster, which copies whatever a forwarded read finds.
+/// Describes the workflows in a file through this cluster. The cluster forwards each call to Temporal and then copies
+/// the workflow that it found, even if Temporal's listings leave it out.
 async fn describe_all(target: &Target, namespace: &str, path: &Path) -> anyhow::Result<()> {
     let unreadable = || format!("cannot read {}", path.display());
     let lines = BufReader::new(File::open(path).with_context(unreadable)?).lines();

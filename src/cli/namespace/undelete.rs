@@ -32,7 +32,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         .describe_namespace(describe)
         .await;
     let info = described.ok().and_then(|response| response.into_inner().namespace_info);
-    // The namespace's own admin may undo a soft deletion. The admin service needs the cluster's admin role.
+    // Undo a soft deletion through the operator service, which the namespace's own admin may call. Undoing a real
+    // deletion takes the admin service, which needs the cluster's admin role.
     let namespace = if info.is_some_and(|info| info.state() == NamespaceState::SoftDeleted) {
         let restore = RestoreNamespaceRequest {
             namespace: namespace.clone(),

@@ -14,7 +14,12 @@ pub(super) async fn run(target: Target) -> anyhow::Result<Outcome> {
     let mut workflows = Vec::new();
     for group in view.groups.iter().filter(|group| group.kind == "shard") {
         let shard = group.leader.and_then(|leader| shard_status(&status, leader, group.id));
-        let shard = shard.ok_or_else(|| anyhow::anyhow!("shard {} has no leader; retry later", group.id))?;
+        let shard = shard.ok_or_else(|| {
+            anyhow::anyhow!(
+                "cannot list the quarantined workflows: shard {} has no leader; retry later",
+                group.id
+            )
+        })?;
         workflows.extend(&shard.quarantined);
     }
     let count = view.quarantined_workflows;

@@ -1,4 +1,4 @@
-//! `bristlecone quarantine release`: releases a workflow from quarantine.
+//! `bristlecone quarantine release`: releases a workflow from quarantine, so that it runs again.
 
 use bristlecone_proto::admin::ReleaseWorkflowRequest;
 use serde_json::json;

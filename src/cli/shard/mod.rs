@@ -44,7 +44,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
     })
 }
 
-/// Returns a shard's entry in the map.
+/// Returns a shard's entry in the shard map.
 fn find_shard(status: &ClusterStatusResponse, id: u64) -> anyhow::Result<&Shard> {
     status
         .shards

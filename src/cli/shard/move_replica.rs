@@ -63,7 +63,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     Ok(if is_done { Outcome::Done } else { Outcome::Unhealthy })
 }
 
-/// Waits for the end of a move, and returns false after the timeout. `version` is that of the shard before the request.
+/// Waits for the end of a move, and returns false after the timeout. `version` is the version that the shard's entry in
+/// the shard map had before the request.
 async fn follow(
     admin: &mut Admin,
     MoveShardRequest {
@@ -80,7 +81,7 @@ async fn follow(
         if shard.replicas.contains(&target) && !shard.replicas.contains(&source) {
             return Ok(true);
         }
-        // The node's copy of the map may not have the move yet.
+        // The node's copy of the shard map may not show the move yet, so an unchanged version counts as still moving.
         let is_moving = shard.version == version || shard.current_move.is_some_and(|current| current.target == target);
         let view = ClusterView::new(&status);
         let label = view.node_label(target);

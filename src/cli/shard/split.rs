@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bristlecone_proto::Required;
 use bristlecone_proto::admin::SplitShardRequest;
 use bristlecone_proto::record::Shard;
 use serde_json::json;
@@ -26,7 +27,7 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let mut admin = args.target.connect(args.timeout).await?;
-    // Name the generation, so that a retry does not split the shard a second time.
+    // Send the shard's generation, which each split increments, so that a retry does not split the shard a second time.
     let generation = Some(find_shard(&status(&mut admin).await?, args.shard)?.generation);
     let request = SplitShardRequest {
         group_id: args.shard,
@@ -34,8 +35,8 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     };
     let split = async |time| admin.split_shard(with_deadline(request, time)).await;
     let response = wait_with_retries(args.timeout, split).await?;
-    let parent = response.parent.unwrap_or_default();
-    let child = response.child.unwrap_or_default();
+    let parent = response.parent.required("SplitShardResponse.parent")?;
+    let child = response.child.required("SplitShardResponse.child")?;
     match args.target.output {
         Output::Json => {
             let half = |of: &Shard| json!({ "id": of.group_id, "first_slot": of.first_slot, "end_slot": of.end_slot });

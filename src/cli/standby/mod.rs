@@ -1,4 +1,5 @@
-//! `bristlecone standby`: inspects and promotes the nodes that follow a backup.
+//! `bristlecone standby`: inspects and promotes a standby, whose nodes continuously restore the backups of another
+//! cluster, the primary.
 
 mod promote;
 mod status;

@@ -1,4 +1,5 @@
-//! `bristlecone standby promote`: turns a standby into a cluster, which runs no workflows until it is resumed.
+//! `bristlecone standby promote`: turns a standby into a cluster, which runs no workflows until it is resumed. The
+//! *primary* is the cluster whose backups the standby follows.
 
 use std::time::Duration;
 
@@ -20,12 +21,14 @@ use crate::cluster::view::period;
 use crate::confirm::Confirmation;
 use crate::output::{self, print_json, print_line};
 
-/// One call is five rounds among the nodes, any of which may wait for a silent one.
+/// The timeout of one call. A promotion takes five rounds of messages among the nodes, and each round may wait for a
+/// node that does not respond.
 const CALL_TIMEOUT: Duration = Duration::from_secs(40);
 const RETRY: RetryPolicy = RetryPolicy::constant("command", Duration::from_millis(500));
-/// A wait that ends sooner than this is not worth a line.
+/// The reason for a wait is printed only once it has lasted this long.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
-/// A busy primary has a newer point than this, unless it has failed or its backups have.
+/// A point that is older than this gets a hint about `cluster recover`. A busy primary has a newer point, unless the
+/// primary or its backups have failed.
 const OLD_POINT_SECONDS: i64 = 60;
 
 #[derive(Debug, clap::Args)]
@@ -64,6 +67,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         is_clone: args.clone,
     };
     let cluster = await_cluster(&args, request).await?;
+    // Warn about a single copy, unless the standby's quorum is a single node anyway.
     if cluster.replicas_min < status.quorum.min(2) {
         output::warn(
             "the promoted cluster has only one copy of its data. If you can, wait until `bristlecone cluster health` \
@@ -80,8 +84,9 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
 /// Says what the promotion would lose.
 fn summary(args: &Args, status: &StandbyStatusResponse) -> anyhow::Result<String> {
     let point = status.point.clone().context(
-        "no node of the standby has loaded a restore point yet. If the newest point is corrupt, find an intact point \
-         with `bristlecone backup verify --all`, and pass it to `bristlecone backup restore --point`",
+        "no node of the standby has loaded a restore point yet. Wait until `bristlecone standby status` shows one, and \
+         retry. If the newest point is corrupt, find an intact point with `bristlecone backup verify --all`, and pass \
+         it to `bristlecone backup restore --point`",
     )?;
     let id = point.id;
     let point = point.content.required("NamedPoint.content")?;
@@ -102,7 +107,7 @@ fn summary(args: &Args, status: &StandbyStatusResponse) -> anyhow::Result<String
         );
     } else {
         lines.push(format!(
-            "The primary's writes after {time} are lost, and later activities run again."
+            "The primary's writes after {time} are lost, and activities that finished after that time run again."
         ));
         let hint = "If the primary kept accepting writes long after that time, and its disks have survived, \
                     `bristlecone cluster recover` loses less data.";
@@ -111,7 +116,8 @@ fn summary(args: &Args, status: &StandbyStatusResponse) -> anyhow::Result<String
     Ok(lines.join("\n"))
 }
 
-/// Repeats the call, on new connections, because the node changes from a standby into a member meanwhile.
+/// Repeats the promotion call until the cluster exists. Each call opens a new connection, because the node changes from
+/// a standby into a member meanwhile.
 async fn await_cluster(args: &Args, request: PromoteStandbyRequest) -> anyhow::Result<PromotedCluster> {
     let mut retries = RETRY.begin().until(Instant::now() + args.timeout);
     let mut last = String::new();
@@ -128,7 +134,7 @@ async fn await_cluster(args: &Args, request: PromoteStandbyRequest) -> anyhow::R
                     Some(cluster) => return Ok(cluster),
                     None => format!("waiting for {}", response.waiting_for),
                 },
-                // A node that restarts breaks its connections, which has several codes.
+                // Keep waiting if the node restarts. The broken connection can be reported with any of these codes.
                 Err(status)
                     if is_transient(&status)
                         || matches!(status.code(), Code::Unknown | Code::Internal | Code::Cancelled) =>

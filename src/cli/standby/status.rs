@@ -1,4 +1,5 @@
-//! `bristlecone standby status`: shows how far each node of a standby has followed the backup.
+//! `bristlecone standby status`: shows how far each node of a standby has followed the backups of the *primary*, which
+//! is the cluster that the standby would replace.
 
 use std::collections::BTreeSet;
 
@@ -80,7 +81,8 @@ pub(super) fn problems(status: &StandbyStatusResponse) -> Vec<String> {
                 &node.write_problem,
             ),
         ];
-        // An outage of the store would otherwise be reported three times.
+        // Report these only if the node has no other problem. An outage of the store would otherwise be reported three
+        // times.
         let others = others
             .into_iter()
             .filter(|(_, reason)| node.problem.is_empty() && !reason.is_empty());

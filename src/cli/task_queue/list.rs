@@ -76,6 +76,7 @@ pub(super) async fn run(
     Ok(Outcome::Done)
 }
 
+/// Formats one queue. For a versioned queue, the state names the versions that have a backlog but no pollers.
 fn as_row(queue: &ListedQueue, now: UnixNanos) -> [String; 7] {
     let total = queue.total.unwrap_or_default();
     let age = |time| age_seconds(time, now).map_or_else(|| "-".to_owned(), period);

@@ -1,5 +1,5 @@
-//! `bristlecone task-queue`: lists task queues, and changes and shows their concurrency limits. `workflow limit` shares
-//! the arguments of a limit and their handling.
+//! `bristlecone task-queue`: lists task queues, and changes and shows their concurrency limits. `workflow limit` reuses
+//! the arguments and the handlers of the limit commands. The *subject* of a limit is a task queue or a workflow type.
 
 mod list;
 mod unused;
@@ -197,7 +197,7 @@ pub(super) async fn describe(args: DescribeArgs<impl Subject>) -> anyhow::Result
     Ok(view::outcome(described.queue.as_slice()))
 }
 
-/// Lists the limits on workflows, or those of task queues.
+/// Lists a namespace's limits on workflows if `of_workflows` is set, and otherwise its limits on task queues.
 pub(super) async fn list(scope: Scope, of_workflows: bool) -> anyhow::Result<Outcome> {
     let mut request = ListConcurrencyLimitsRequest {
         namespace: scope.namespace()?,

@@ -1,4 +1,5 @@
-//! Warns about a limit on a workflow type or task queue that is not in use, which usually means a typo.
+//! Warns about a limit on a workflow type or task queue that is not in use, which usually means a typo. `task-queue
+//! limit set` and `workflow limit set` call this after they set the limit.
 
 use std::time::Duration;
 
@@ -10,13 +11,14 @@ use crate::cluster::client::{Target, with_deadline};
 use crate::output;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Queues are listed by name, so the entries of the exact name, one for each kind of task, come first.
+/// The page size of the lookup by prefix. Queues are listed by name, so the entries with the exact name, one for each
+/// kind of task, come first.
 const QUEUES_MAX: u32 = 4;
 
 /// Looks the name up with one small request. Best effort: if that fails or times out, there is no warning.
 pub(super) async fn warn_if_unused(target: &Target, namespace: String, subject: &LimitedQueue) {
     let (is_used, warning) = match subject.workflow_type.as_deref() {
-        // The limit is on all types.
+        // The limit is on all workflow types, so there is no name to check.
         Some("") => return,
         Some(name) => (
             has_workflow(target, namespace, name).await,

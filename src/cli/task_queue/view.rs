@@ -1,4 +1,6 @@
-//! Prints concurrency limits and their use, as text or as JSON.
+//! Prints concurrency limits and their use, as text or as JSON, for `task-queue limit` and `workflow limit`. A
+//! `LimitedQueue` stands for a task queue or a workflow type, and a *key* is a fairness key. The broker counts what is
+//! running, so the use is unknown while the broker does not respond or is still counting.
 
 use bristlecone_base::tls::format_time;
 use bristlecone_proto::admin::LimitedQueue;
@@ -76,7 +78,7 @@ pub(super) fn print_queue(output: Output, queue: &LimitedQueue) {
     }
 }
 
-/// Prints one line for each queue. `title` is that of the first column.
+/// Prints one line for each queue. `title` is the heading of the first column.
 pub(super) fn print_list(output: Output, title: &str, queues: &[LimitedQueue]) {
     if output == Output::Json {
         return print_json(&queues.iter().map(queue_json).collect::<Value>());
@@ -212,6 +214,7 @@ fn throttle_name(throttle: Throttle) -> Option<&'static str> {
 }
 
 fn updated(limit: &ConcurrencyLimit) -> String {
+    // A limit's version is the time of its last change, in Unix nanoseconds.
     format_time((limit.version / 1_000_000_000).cast_signed())
 }
 
@@ -219,7 +222,7 @@ fn max_text(max: Option<u32>) -> String {
     max.map_or_else(|| "-".to_owned(), |max| max.to_string())
 }
 
-/// Applications choose fairness keys, so they may contain control characters.
+/// Formats a fairness key. Applications choose the keys, so control characters are escaped.
 fn key_text(key: &str) -> String {
     if key.is_empty() {
         "(no key)".to_owned()

@@ -48,6 +48,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
 
 impl Subject for TypeArgs {
     fn into_parts(self) -> (LimitedQueue, Scope) {
+        // The empty type stands for all workflow types together.
         let workflow_type = if self.all_types {
             Some(String::new())
         } else {

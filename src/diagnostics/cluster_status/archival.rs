@@ -9,7 +9,7 @@ const BEHIND_MS: u64 = 15 * 60_000;
 /// Maximum namespaces that are named.
 const NAMESPACES_MAX: usize = 10;
 
-/// The backlog of one namespace in all shards.
+/// The closed runs of one namespace that wait to be archived, in all shards.
 #[derive(Default)]
 struct Backlog {
     runs: u64,
@@ -18,8 +18,8 @@ struct Backlog {
     error: Option<String>,
 }
 
-/// Describes each problem with archival. None makes the cluster unhealthy, because the runs are kept until they are
-/// archived, and an outage of the store must not stop a rolling restart.
+/// Describes each problem with archival. None of them makes the cluster unhealthy, because the runs are kept until they
+/// are archived, and an outage of the store must not stop a rolling restart.
 pub(super) fn warnings(status: &ClusterStatusResponse) -> Vec<String> {
     let mut warnings = Vec::new();
     let mut backlogs: BTreeMap<&str, Backlog> = BTreeMap::new();

@@ -1,5 +1,8 @@
 //! Finds the conditions that make a cluster unhealthy, such as a lost quorum or an unreachable node. `view.rs` calls
 //! it, and `kinds.rs` has the remedies. Less severe conditions are in `warnings.rs`.
+//!
+//! A node is *silent* while no other node hears from it, and *sheds load* while its disk is nearly full. A replica is
+//! *stalled* if it takes no entries although its node responds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +19,8 @@ use super::{ClusterView, Criteria, GroupView, NodeView};
 /// merely rebooting is back by then.
 pub const REMOVABLE_AFTER: Duration = Duration::from_secs(300);
 
-/// Returns for how long the reporting nodes are known not to have heard from `node`.
+/// Returns for how long the reporting nodes are known not to have heard from `node`. If none has heard from it since
+/// starting, that is the longest of their uptimes.
 pub fn silence<'a>(reports: impl Iterator<Item = &'a NodeStatus> + Clone, node: u64) -> Duration {
     let last_seen = reports
         .clone()
@@ -46,7 +50,7 @@ pub(super) fn faults(view: &ClusterView, status: &ClusterStatusResponse, criteri
     let replaced = status.replaced_by.iter().map(|takeover| {
         let successor = &takeover.successor_id;
         let time = takeover.time.unwrap_or_default();
-        let summary = format!("replaced: cluster {successor} took over at {time}, so this one runs no workflows");
+        let summary = format!("replaced: cluster {successor} took over at {time}, so this cluster runs no workflows");
         kinds::REPLACED.found(summary)
     });
     lost.chain(replaced)
@@ -104,10 +108,12 @@ fn reports(status: &ClusterStatusResponse) -> impl Iterator<Item = &NodeStatus> 
     status.nodes.values().flat_map(|reply| &reply.node)
 }
 
-/// Returns the faults with which a node keeps serving, until it or another node is stopped.
+/// Returns the faults that a node reports about itself. It keeps serving despite them, but they would cause harm once
+/// it or another node is stopped.
 fn reported_faults(view: &ClusterView, status: &ClusterStatusResponse, report: &NodeStatus) -> Vec<Finding> {
     let label = view.node_label(report.node_id);
-    // A node that does not respond is reported once, and not by each of its peers.
+    // Report only broken links to nodes that have responded. A node that does not respond is reported once, and not by
+    // each of its peers.
     let running = report
         .unreachable_peers
         .iter()
@@ -226,7 +232,8 @@ fn leadership_faults(view: &ClusterView, group: &GroupView) -> Vec<Finding> {
         }
         _ => {}
     }
-    // The dead voter still counts towards the majority, so the group tolerates one failure less than it seems to.
+    // Report voters on removed nodes. Such a voter still counts towards the size of a majority, so the group tolerates
+    // one failure less than it seems to.
     if !group.under_replicated && !group.quorum_lost {
         let is_removed = |node: &&u64| view.current_members().all(|member| member.id != **node);
         for node in group.missing_voters.iter().filter(is_removed) {
@@ -251,7 +258,7 @@ fn replica_faults(view: &ClusterView, group: &GroupView) -> Vec<Finding> {
         let summary = format!("{name}: {label} lost entries that it had acknowledged; replace it with a new node");
         found.push(kinds::REPLICA_SUSPENDED.found(summary));
     }
-    // A disk that hangs or is full is reported once, for its node.
+    // Skip the replicas on a disk that hangs or is full. That disk is reported once, for its node.
     let has_sound_disk = |node: &&NodeView| node.disk_hung_seconds == 0 && node.shedding.is_empty();
     for node in view
         .nodes

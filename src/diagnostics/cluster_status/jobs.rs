@@ -28,7 +28,7 @@ pub struct JobView {
     pub last_error_seconds: Option<i64>,
     /// That error. Empty if there is none.
     pub last_error: String,
-    /// How far its current work has come. Empty if it has none, or does not report it.
+    /// How far the job's current work has come. Empty if the job has no work, or does not report its progress.
     pub progress: String,
     #[serde(skip)]
     has_own_warnings: bool,
@@ -46,7 +46,8 @@ pub(super) fn all(status: &ClusterStatusResponse, groups: &[GroupView], is_held:
             .and_then(|reply| report(reply, job))
             .filter(|report| report.is_running);
         let failing_seconds = running.and_then(|report| report.failing_seconds);
-        // The clock of an earlier leader may be ahead.
+        // If the job is failing now, show the current leader's error. An earlier leader's error may seem newer because
+        // its clock is ahead.
         let failed = match running {
             Some(report) if failing_seconds.is_some() => report,
             _ => failed,

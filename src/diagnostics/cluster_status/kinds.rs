@@ -1,5 +1,8 @@
 //! The kinds of problems, each with its severity and remedy. `docs/operate/health.md` lists them.
 //!
+//! `checks.rs`, `warnings.rs` and their neighbors create a *finding* for each case of a kind, and [`combine`] turns the
+//! findings into the problems that operators see.
+//!
 //! # Contract
 //! The name of a kind never changes, because scripts match on it. Commands contain only numbers and fixed text, so they
 //! are safe to paste into a shell.
@@ -7,7 +10,7 @@
 use bristlecone_proto::admin::Problem;
 use bristlecone_proto::admin::problem::Severity::{self, Critical, Error, Warning};
 
-/// The number of groups that a combined problem names.
+/// The number of cases that a combined problem lists.
 const DETAILS_MAX: usize = 8;
 const COMMANDS_MAX: usize = 4;
 
@@ -16,7 +19,7 @@ const COMMANDS_MAX: usize = 4;
 pub(super) struct Kind {
     pub name: &'static str,
     severity: Severity,
-    /// For a condition of a group: the summary that stands for several cases, with `{}` for their number.
+    /// The summary of several combined cases, with `{}` for their number. With `None`, cases are not combined.
     several: Option<&'static str>,
     remedy: &'static str,
 }
@@ -207,7 +210,8 @@ pub(super) fn combine(findings: Vec<Finding>) -> Vec<Problem> {
     combined.into_iter().map(|(finding, _)| finding.problem).collect()
 }
 
-/// Makes `first` also stand for `other`, which is case number `count`.
+/// Merges `other`, which is case number `count`, into `first`. `first` gets the combined `summary`, and lists each
+/// case's own summary in its details.
 fn absorb(first: &mut Problem, other: Problem, summary: String, count: usize) {
     let previous = std::mem::replace(&mut first.summary, summary);
     if first.details.is_empty() {

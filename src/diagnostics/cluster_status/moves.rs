@@ -1,4 +1,6 @@
 //! Describes the replicas that are being moved between nodes, for the cluster's status.
+//!
+//! The meta group's leader runs the moves.
 
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_proto::admin::ClusterStatusResponse;
@@ -46,6 +48,7 @@ impl MoveView {
         let snapshot = status.snapshot.unwrap_or_default();
         Self {
             group: status.group_id,
+            // In the report, the node id 0 means none.
             source: Some(status.source).filter(|node| *node != 0),
             target: Some(status.target).filter(|node| *node != 0),
             phase: status

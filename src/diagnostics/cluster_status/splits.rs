@@ -1,5 +1,8 @@
 //! Describes the splits in progress, and finds the shards that the shard map does not list yet.
 //!
+//! The *shard map*, or just *map*, is the list of shards in the metadata. A split raises the generation of both the
+//! parent and the child.
+//!
 //! # Contract
 //! A group splits before the map is updated, and the responding node's map may be older than the reports. In between,
 //! the reports decide which groups exist and which slots they own.
@@ -67,7 +70,8 @@ pub(super) fn owners(status: &ClusterStatusResponse, shard: &Shard) -> Vec<Shard
         .filter(|group| slots.contains(&group.first_slot))
         .collect();
     let mut first_slots: BTreeMap<u32, u64> = newer.iter().map(|group| (group.first_slot, group.group_id)).collect();
-    // The parent has split, but no node may have opened the child yet.
+    // The parent has split, but perhaps no node has opened and reported the child yet. So take the child from the split
+    // that the map records.
     if !newer.is_empty()
         && let Some(split) = &shard.current_split
     {

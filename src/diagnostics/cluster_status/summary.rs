@@ -46,6 +46,7 @@ fn group(view: &ClusterView, group: &GroupView) -> Group {
         is_meta: group.id == META_GROUP,
         first_slot: group.first_slot,
         end_slot: group.end_slot,
+        // 0 means that the group has no leader.
         leader: group.leader.unwrap_or(0),
         term: group.term,
         quorum_lost: group.quorum_lost,

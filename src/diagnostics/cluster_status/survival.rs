@@ -1,6 +1,9 @@
 //! Works out how many node, zone or region failures the cluster would survive now, for the cluster's status. Also warns
 //! about missing `--locality` labels and badly spread replicas.
 //!
+//! A voter is *reliable* if the group could depend on it after a failure: it keeps up, and has working links to the
+//! other reliable voters (`view.rs`). A group has two *voter sets* during a membership change, and otherwise one.
+//!
 //! # Contract
 //! A failure is survived if every voter set of every group keeps a majority of reliable voters, whichever regions,
 //! zones or nodes fail. A member without a zone label could be in any zone, so a single such voter means that no zone
@@ -64,7 +67,8 @@ pub(super) fn survives(nodes: &[NodeView], groups: &[GroupView]) -> String {
             .map(|(group, set)| tolerated(set, &group.reliable_voters, &domains))
             .min()
             .unwrap_or(0);
-        // Surviving a region implies surviving a zone, and so on.
+        // Surviving a region implies surviving a zone, and so on. So mention a smaller domain only if more of them may
+        // fail.
         if count > implied {
             implied = count;
             claims.push(match count {
@@ -144,13 +148,14 @@ fn missing_labels(view: &ClusterView, domain: Domain) -> Option<Finding> {
     Some(kinds::LABELS_MISSING.found(summary).command("cluster members"))
 }
 
-/// Reports each group that would lose its quorum with one domain, although there are enough of those to avoid that.
+/// Reports each group that would lose its quorum with the failure of one domain, although the cluster has enough
+/// domains to avoid that.
 fn concentrations(view: &ClusterView, domain: Domain) -> Vec<Finding> {
     let domains = domain.index(view.current_members());
     if domains.values().collect::<BTreeSet<_>>().len() < SPREAD_MIN {
         return Vec::new();
     }
-    // During a change, `voters` has both the old and the new ones.
+    // Skip groups whose membership is changing, because `voters` then has both the old and the new voters.
     let settled = view
         .groups
         .iter()

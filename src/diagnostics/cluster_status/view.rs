@@ -1,5 +1,8 @@
 //! Combines the nodes' status reports into one view of the cluster.
 //!
+//! `cluster status`, `cluster health` and the console show it. The *shard map*, or just *map*, is the list of shards in
+//! the metadata. The map lists a split's child only later. A node *sheds load* while its disk is nearly full.
+//!
 //! # Contract
 //! JSON fields may be added, but are never renamed or removed.
 
@@ -104,15 +107,15 @@ pub struct NodeView {
     pub health: String,
     /// Whether the node reported its status.
     pub responded: bool,
-    /// Why the queried node cannot connect to this one. Empty if the node responded, or the reason is unknown.
+    /// Why the queried node cannot connect to this member. Empty if the member responded, or the reason is unknown.
     pub unreachable_reason: String,
     /// Why the node is not ready. Empty if it is ready or unreachable.
     pub unready_reason: String,
     /// Why the node is shedding load. Empty if it is not.
     pub shedding: String,
-    /// For how long a write has been waiting for the node's disk, or 0 if that does not hang.
+    /// For how long a write has been waiting for the node's disk, or 0 if the disk does not hang.
     pub disk_hung_seconds: u64,
-    /// When the node's disk will be full at its present growth. `None` if that cannot be told.
+    /// The time until the node's disk is full at its present growth. `None` if that is unknown.
     pub disk_full_in_seconds: Option<u64>,
     /// The progress of the repair of the node's state store. Empty if there is none.
     pub repair_progress: String,
@@ -130,7 +133,7 @@ pub struct NodeView {
     pub joined: Option<i64>,
     /// Time since the node started.
     pub uptime_seconds: Option<i64>,
-    /// Time since the queried node last received data from this one. `None` if it has received none since it started.
+    /// Time since the queried node last received data from this member. `None` if it has had none since it started.
     pub last_seen_seconds: Option<i64>,
     /// Number of groups that the node leads.
     pub leads: usize,
@@ -157,7 +160,7 @@ pub struct GroupView {
     pub first_slot: u32,
     /// The slot after its last one.
     pub end_slot: u32,
-    /// The generation of its slot range.
+    /// The generation of its slot range, which rises with each split.
     pub generation: u64,
     /// `None` during an election, or without a quorum.
     pub leader: Option<u64>,
@@ -172,7 +175,8 @@ pub struct GroupView {
     pub voter_sets: Vec<Vec<u64>>,
     /// The voters that responded and are neither suspended nor stalled.
     pub live_voters: Vec<u64>,
-    /// The voters on which the group can rely after a failure: they are sound, and all linked with each other.
+    /// The voters on which the group can rely after a failure: they accept entries, their nodes are neither nearly full
+    /// nor too slow, and all have direct connections to each other.
     #[serde(skip)]
     pub reliable_voters: Vec<u64>,
     /// The voters that are not live.
@@ -404,7 +408,7 @@ impl GroupView {
         Some(self.last_index.saturating_sub(slowest))
     }
 
-    /// Returns the nodes that vote or learn.
+    /// Returns the node ids of the voters and learners.
     pub fn holders(&self) -> BTreeSet<u64> {
         self.live_voters
             .iter()
@@ -431,7 +435,8 @@ impl GroupView {
         }
     }
 
-    /// `mapped` is the group to which the map assigns the slots. That is the parent until the map has a split's child.
+    /// Builds the view of group `id`. `mapped` is the group to which the map assigns its slots. That is `id` itself,
+    /// except for a split's child that the map does not list yet, where it is the parent.
     fn new(id: u64, mapped: u64, shard: Option<&Shard>, status: &ClusterStatusResponse) -> Self {
         let reports: Vec<(u64, &GroupStatus)> = status
             .nodes
@@ -451,7 +456,7 @@ impl GroupView {
 
         let state = |node| replica_state(&best, node, [id, mapped], status);
         let (voter_sets, redundancy) = redundancy(&best, id != mapped, shard, status, state);
-        // A leader without a quorum leads nothing, even if it has not noticed yet.
+        // Show no leader if the group has no quorum, even if a node has not noticed that and still claims to lead.
         let leader = if redundancy.has_quorum() { leader } else { None };
         let factor = status.cluster.as_ref().map_or(0, |cluster| cluster.replication_factor);
         let led = leader.and_then(|(node, _)| shard_status(status, *node, id));
@@ -538,8 +543,8 @@ impl GroupView {
     }
 }
 
-/// Judges a node's replica of the first of `groups` that it reports. So a replica of the parent counts for a new child,
-/// which each node opens by itself.
+/// Judges a node's replica of the first of `groups` that the node reports. `groups` is the group itself and its
+/// possible parent. So a replica of the parent counts for a new child, because each node opens the child by itself.
 fn replica_state(best: &GroupStatus, node: u64, groups: [u64; 2], status: &ClusterStatusResponse) -> ReplicaState {
     let reply = status.nodes.get(&node);
     let own = groups
@@ -548,8 +553,8 @@ fn replica_state(best: &GroupStatus, node: u64, groups: [u64; 2], status: &Clust
     ReplicaState::of(best, node, own, reply.and_then(|reply| reply.node.as_ref()))
 }
 
-/// Drops those of `nodes` that have the most broken links with the others, until none is left. A relay does not count,
-/// because it could be the node that fails.
+/// Repeatedly drops the node with the most broken links to the other `nodes`, until no broken link is left. A link
+/// through a relay counts as broken, because the relay could be the node that fails.
 fn linked(mut nodes: Vec<u64>, status: &ClusterStatusResponse) -> Vec<u64> {
     let fails = |from: &u64, to: &u64| {
         let report = status.nodes.get(from).and_then(|reply| reply.node.as_ref());
@@ -615,7 +620,8 @@ fn lag(leader: &GroupStatus, node: u64, own: Option<&GroupStatus>) -> Option<u64
     if node == leader.leader {
         return Some(0);
     }
-    // A new leader does not know its followers' match indexes yet.
+    // A new leader does not know its followers' match indexes yet, and reports 0. The replica's own applied index is
+    // then the only source.
     let matched = leader.matched.get(&node).copied().filter(|index| *index > 0);
     Some(
         leader

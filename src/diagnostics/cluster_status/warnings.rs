@@ -1,4 +1,5 @@
 //! Finds the conditions that need attention, but leave the cluster healthy, so that they do not stop a rolling restart.
+//! `view.rs` calls it, and `kinds.rs` has the remedies.
 
 use std::collections::BTreeSet;
 
@@ -86,7 +87,7 @@ fn hold(view: &ClusterView, status: &ClusterStatusResponse) -> Option<Finding> {
         true => kinds::HELD
             .found(format!("{summary} `bristlecone cluster resume`"))
             .command("cluster resume"),
-        // This stops another cluster, so it is not offered as a command to paste.
+        // A takeover stops the original cluster, so it is not offered as a command to paste.
         false => kinds::HELD.found(format!(
             "{summary} `bristlecone cluster resume --take-over {}`",
             restore.source_cluster_id
@@ -127,7 +128,8 @@ fn unfinished_upgrade(view: &ClusterView, status: &ClusterStatusResponse) -> Opt
     })
 }
 
-/// Reports each entry once, because nodes usually share their dynamic configuration.
+/// Warns about the entries of the dynamic configuration that nodes ignore. Each entry is reported once, because nodes
+/// usually share their dynamic configuration.
 fn ignored_entries(view: &ClusterView, status: &ClusterStatusResponse) -> Vec<Finding> {
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
@@ -166,7 +168,8 @@ fn maintenance(label: &str, node: &NodeView) -> Vec<Finding> {
 
 fn resources(label: &str, node: &NodeStatus) -> Vec<Finding> {
     let mut found = Vec::new();
-    // A node that sheds load is reported as unhealthy.
+    // Warn about a low disk only until the node sheds load because of it. From then on, `checks.rs` reports the node as
+    // unhealthy.
     let left = node.disk_full_in_seconds.filter(|seconds| *seconds < DISK_LOW_SECONDS);
     if (node.free_bytes < (node.disk_bytes / 10).min(DISK_LOW_BYTES) || left.is_some()) && node.shedding.is_empty() {
         let free = node.free_bytes >> 20;
@@ -208,7 +211,7 @@ fn certificates(label: &str, reply: &StatusReply, now: Timestamp) -> impl Iterat
         .and_then(|node| node.certificate.as_ref())
         .filter(|served| served.expires_soon);
     let served = served.and_then(|served| Some((served.path.as_str(), served.expires?)));
-    // A node renews a certificate of the built-in CA by itself.
+    // Warn only about an external certificate, because a node renews a certificate of the built-in CA by itself.
     let peer = reply
         .peer_tls
         .as_ref()

@@ -1,4 +1,5 @@
 //! Measures the file system of the Raft log: its type, its space, and the time that a synced write takes.
+//! `bristlecone doctor` shows the results. One such measurement is a *probe*.
 //!
 //! # Contract
 //! The probe overwrites one block of a file that has no name, so even a killed process leaves nothing behind.
@@ -85,7 +86,8 @@ impl DiskProbe {
 }
 
 fn probe(dir: &Path) -> Disk {
-    // A mounted volume often belongs to root.
+    // Report the permissions of the data directory, which is the parent, if this user owns it. A mounted volume often
+    // belongs to root, and then those of the log's own directory are reported.
     let own = dir
         .parent()
         .and_then(|data| data.metadata().ok())
@@ -116,14 +118,14 @@ fn probe(dir: &Path) -> Disk {
 fn time_writes(dir: &Path) -> io::Result<Vec<u64>> {
     let file = unnamed_file(dir)?;
     let write = || {
-        // A file system that compresses would not write a block of zeros.
+        // Use random bytes, because a file system that compresses would not write a block of zeros.
         let block = rand::random::<[u8; BLOCK_BYTES]>();
         let started = std::time::Instant::now();
         file.write_all_at(&block, 0)?;
         file.sync_data()?;
         io::Result::Ok(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX))
     };
-    // The first write allocates the block, and so takes longer.
+    // The first write allocates the block, and so takes longer. It is not counted.
     write()?;
     let started = std::time::Instant::now();
     (0..WRITES_MAX)

@@ -1,4 +1,7 @@
 //! Prepares metrics for a support bundle: limits their size, and hides the label values that applications choose.
+//!
+//! A *support bundle* is the file of diagnostics that an operator collects with `bristlecone doctor` to share with
+//! others.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -8,7 +11,8 @@ use regex::{Captures, Regex};
 /// The limit on the text of one node's metrics.
 const METRICS_BYTES_MAX: usize = 4 << 20;
 
-/// The labels whose values are names of namespaces or nodes, numbers, or words from our own source code.
+/// The allow-list: the labels whose values are names of namespaces or nodes, numbers, or words from our own source
+/// code.
 const SHOWN: &[&str] = &[
     "account",
     "action_type",

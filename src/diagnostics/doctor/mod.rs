@@ -4,8 +4,9 @@
 //! This module only measures. The CLI compares the results with its thresholds, so nodes of different versions are
 //! judged by the same rules. Nothing runs until it is asked for, except the recording of warnings.
 //!
-//! The results end up in support bundles. So text is included only if it is on an allow-list, and is otherwise replaced
-//! by [`OMITTED`]. Redaction never relies on searching for patterns that look secret.
+//! The results end up in *support bundles*, which are files that operators share with others. So text is included only
+//! if it is on an allow-list, and is otherwise replaced by [`OMITTED`]. Redaction never relies on searching for
+//! patterns that look secret.
 
 mod disk;
 mod labels;

@@ -61,7 +61,8 @@ pub(super) fn dynamic(config: &DynamicConfig) -> Vec<Setting> {
 
 /// Returns the key with its constraints, such as `frontend.namespaceRPS{namespace=shop}`.
 fn qualified_name(Override { key, constraints, .. }: &Override) -> String {
-    // A destination is the name of a Nexus endpoint or the origin of a callback, unless the operator made a mistake.
+    // A destination is the name of a Nexus endpoint or the origin of a callback, unless the operator made a mistake. A
+    // whole URL could hold a secret, so show only its origin.
     let is_name = |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
     let destination = |text: &String| if is_name(text) { text.clone() } else { origin(text) };
     let constraints = [

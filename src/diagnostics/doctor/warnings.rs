@@ -1,4 +1,5 @@
-//! Keeps the process's recent warnings and errors in memory, without user data, for support bundles.
+//! Keeps the process's recent warnings and errors in memory, without user data, for the support bundles that operators
+//! collect with `bristlecone doctor`.
 //!
 //! # Contract
 //! A record has only text from our own source code, numbers, and the fields on an allow-list. A message is cut at its
@@ -80,7 +81,8 @@ impl<S: Subscriber> Layer<S> for Recorder {
 struct Ring(VecDeque<LogRecord>);
 
 impl Ring {
-    /// Appends a record. It absorbs an equal one, or else the oldest of its source if that has too many.
+    /// Appends a record. It replaces an equal record, or else the oldest record of its log statement if that statement
+    /// has too many. The replaced record's count is added to the new one.
     fn push(&mut self, mut record: LogRecord) {
         let of_source = || {
             self.0

@@ -1,5 +1,7 @@
 //! Compares the rows of a group's replicas, and tells those in the minority to repair themselves.
 //!
+//! A hash with its row count is a *digest*. The *map* is the list of shards in the metadata.
+//!
 //! `cluster verify` and each node's periodic checks use this. The replicas hash their rows a few megabytes at a time,
 //! and only the hashes are sent.
 //!
@@ -38,9 +40,9 @@ const STEP_BYTES: u64 = 4 << 20;
 /// How long a replica waits to reach the index of a hash.
 const INDEX_WAIT: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a step tries to catch all replicas at one index.
+/// How many times a step tries to catch all replicas at one index.
 const ATTEMPTS_MAX: usize = 8;
-/// How often a step compares the rows before it gives up on getting the same result twice.
+/// How many times a step compares the rows before it gives up on getting the same result twice.
 const SAMPLES_MAX: usize = 4;
 
 /// A comparison of one group's replicas, which proceeds through a key range in bounded steps.
@@ -121,6 +123,7 @@ impl ClusterControl {
     /// Serves the report that one of this node's replicas is in the minority.
     pub fn serve_repair_replica(&self, request: RepairReplica) -> response::Kind {
         let repair = &self.health.repair;
+        // Ignore a report about hashes that an earlier process of this node computed.
         if request.incarnation == repair.incarnation()
             && let Some(divergence) = request.divergence
         {
@@ -184,8 +187,8 @@ impl Comparison<'_> {
         self.rest.is_empty()
     }
 
-    /// Returns the shard's generation in the map if a step has failed because a replica is beyond it. Another
-    /// comparison can continue from the report's `next`, once the map has the split.
+    /// If a step has failed because a replica has split beyond the shard's generation in the map, returns that
+    /// generation. Another comparison can continue from the report's `next`, once the map has the split.
     pub fn overtaken_generation(&self) -> Option<u64> {
         if self.is_overtaken { self.generation } else { None }
     }
@@ -244,6 +247,7 @@ impl Comparison<'_> {
     async fn sample(&mut self) -> Result<Sample> {
         let name = group_name(self.group_id);
         for _ in 0..ATTEMPTS_MAX {
+            // With index 0, each replica only reports its applied index.
             let newest = self.ask_all(0).await.values().map(|reply| reply.applied_index).max();
             let newest = newest.ok_or_else(|| unavailable(&format!("no replica of {name} responds; retry")))?;
             let index = newest.saturating_add(self.margin);
@@ -260,9 +264,10 @@ impl Comparison<'_> {
                 .values()
                 .any(|reply| reply.digest.is_none() && reply.applied_index >= index)
             {
+                // A replica had already passed the index, so aim further ahead.
                 self.margin = self.margin.saturating_mul(4).max(2);
             } else if replies.values().all(|reply| reply.digest.is_none()) {
-                // The group has become idle.
+                // No replica reached the index, so the group has become idle. Ask for its current index next.
                 self.margin = 0;
             } else {
                 let digest = |(node, reply): (u64, RowHash)| Some((node, (reply.digest?, reply.incarnation)));
@@ -327,7 +332,8 @@ impl Comparison<'_> {
             incarnation: sample.digests.get(&node).map_or(0, |(_, incarnation)| *incarnation),
         };
         for node in nodes.iter().copied().filter(|node| *node != me) {
-            // The node may restart before it responds. If the request is lost, the next pass repeats it.
+            // Ignore the result, because the node may restart before it responds. If the request is lost, the next
+            // comparison repeats it.
             let kind = request::Kind::RepairReplica(request(node));
             drop(
                 control
@@ -337,7 +343,7 @@ impl Comparison<'_> {
                     .await,
             );
         }
-        // Last, because this node stops immediately.
+        // This node's own repair comes last, because it stops the node immediately.
         if nodes.contains(&me) {
             control.serve_repair_replica(request(me));
         }

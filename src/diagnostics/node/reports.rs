@@ -1,5 +1,8 @@
 //! Collects the status reports of all members, and derives the facts that placement needs: which nodes are live or
 //! full, and each shard's leader, voters, size and load. The reconciler and the admin service use them.
+//!
+//! A member is *silent* while the other nodes do not hear from it. Placement counts a member as *live* if it can take a
+//! replica now.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -55,9 +58,11 @@ impl Reports {
         Self { nodes, groups }
     }
 
-    /// Returns the state that these reports show by themselves: nothing is stuck, and the members have just changed.
+    /// Returns the state that these reports show by themselves. The fields that need a history of observations get
+    /// neutral values: no shard is stuck, and the membership has been stable for no time.
     pub fn observe(&self, view: &MetaView) -> Observed {
-        // A node that is starting or repairing its store responds before it can take a replica.
+        // A node that is starting or repairing its store responds before it can take a replica. So also require that it
+        // has opened the meta group.
         let can_receive = |node: &&NodeStatus| !node.stopping && self.groups.contains_key(&(META_GROUP, node.node_id));
         let hung = self
             .statuses()
@@ -69,7 +74,8 @@ impl Reports {
         live.retain(|node| !hung.contains_key(node));
         let absent = view.present_nodes().filter(|node| !live.contains(node));
         let mut silent: BTreeMap<_, _> = absent.map(|node| (node, silence(self.statuses(), node))).collect();
-        // After a restart of all nodes, a silence counts from that restart.
+        // Members that have been silent only briefly are expected to return. After a restart of all nodes, the silence
+        // counts from that restart.
         let expected = silent
             .iter()
             .filter(|(node, time)| **time < RETURN_GRACE && !hung.contains_key(node));
@@ -141,7 +147,8 @@ impl Reports {
             .any(|repair| repair.disputed_groups.contains(&group))
     }
 
-    /// Returns the leader that a `later` report of a replica names, unless other replicas know better. 0 means none.
+    /// Returns the group's leader according to these reports together with `later`, a newer report of one replica. The
+    /// report with the highest term wins, preferably one that names a leader. 0 means no leader.
     pub fn leader_after(&self, later: &GroupStatus) -> u64 {
         let known = self.replicas(later.group_id).map(|(_, replica)| replica).chain([later]);
         known
@@ -149,8 +156,8 @@ impl Reports {
             .map_or(0, |replica| replica.leader)
     }
 
-    /// Returns whether so many of a group's voters have a nearly full disk that the others are no quorum. A split
-    /// would then wait for a flush, without end, while it excludes the moves that could free those disks.
+    /// Returns whether so many of a group's voters have a nearly full disk that the others do not form a quorum. A
+    /// split would then wait forever for a flush, and meanwhile block the moves that could free space on those disks.
     pub fn lacks_room_to_split(&self, group: u64) -> bool {
         let is_full = |voter: &&u64| {
             self.statuses()

@@ -1,5 +1,8 @@
 //! Matches waiting polls with offered tasks, for the task queues that this node brokers.
 //!
+//! [`super::Queues`] calls [`Brokers`] for each poll, offer and claim outcome. A queue has one *pool* of polls and
+//! tasks for each deployment version. A *digest* lists the tasks that a shard has on offer (`broker/digest.rs`).
+//!
 //! # Contract
 //! The brokers are in-memory state and perform no I/O. For each match, the caller sends a claim to the shard that owns
 //! the task, and then reports the outcome back.
@@ -60,13 +63,13 @@ use limits::Limiters;
 use poll_queue::Waiting;
 use pool::Pool;
 
-/// Maximum tasks that a pool holds for each shard with a backlog. This equals the shard's offer limit, so that no
-/// offer is dropped. A shard offers more only as earlier tasks are dispatched, so a dropped offer would delay later
-/// tasks until the next digest.
+/// Maximum tasks that a pool holds for each shard with a backlog. This equals the shard's offer limit, so that no offer
+/// is dropped until the pool reaches [`POOL_TASKS_MAX`]. A shard offers more only as earlier tasks are dispatched, so a
+/// dropped offer would delay later tasks until the next digest.
 const TASKS_PER_SHARD: usize = OFFERED_PER_QUEUE_MAX;
 /// Lower and upper bound on the tasks that a pool may hold. A shard usually offers 512 tasks for each priority, so the
-/// upper one has room for two priorities of 256 shards. Beyond it, the least urgent task of the fairness key with the
-/// most tasks is dropped.
+/// upper bound has room for two priorities of 256 shards. Beyond it, the least urgent task of the fairness key with
+/// the most tasks is dropped.
 const POOL_TASKS_MIN: usize = 2 * TASKS_PER_SHARD;
 const POOL_TASKS_MAX: usize = 32 * TASKS_PER_SHARD;
 /// Most per-key rate limiters in one queue. Beyond this, all of them are reset.
@@ -96,7 +99,7 @@ const NO_POLLER_TIME: Duration = Duration::from_secs(120);
 /// The brokers of all task queues that are assigned to this node.
 #[derive(Debug, Default)]
 pub struct Brokers {
-    /// Indexed, so that [`Brokers::expire_some`] can continue where it stopped.
+    /// An `IndexMap`, so that [`Brokers::expire_some`] can continue at the position where it stopped.
     queues: IndexMap<QueueKey, Mutex<Queue>>,
     work: Mutex<Work>,
     /// The task queue configurations that operators have set.
@@ -105,14 +108,15 @@ pub struct Brokers {
     /// When the assignment of queues to nodes last changed.
     since: Option<Instant>,
     capacity: Capacity,
+    /// The brokers' part of the memory budget.
     share: Mutex<CacheShare>,
-    /// Number of unsettled matches, by the node of their poll.
+    /// Number of matches that [`Brokers::settle`] has not seen yet, by the node of their poll.
     unsettled: Mutex<HashMap<u64, usize>>,
     /// Whether this node is stopping, and so makes no more matches.
     closed: bool,
 }
 
-/// What the brokers need done, apart from claims.
+/// The work that the caller must do for the brokers, apart from sending claims.
 #[derive(Debug, Default)]
 pub struct Work {
     /// Queues to pass to [`Brokers::wake`] after a delay, when a rate-limited task may be dispatched or a withdrawal is
@@ -142,14 +146,15 @@ pub enum Followup {
 struct Queue {
     /// The waiting polls and tasks, by deployment version.
     pools: BTreeMap<String, Box<Pool>>,
-    /// Polls with a claim in flight. If such a poll is registered again, the registration is ignored.
+    /// Polls with a claim in flight, as (node id, poll id). If one of them is registered again, the registration is
+    /// ignored.
     claimed_polls: HashSet<(u64, u64)>,
     /// Tasks with a claim in flight. If such a task is offered again, the new offer is kept here until the claim is
-    /// settled. An offer that has had claims is [paused](is_paused) instead.
+    /// settled. A task that waits for the retry of an undecided claim is also kept here; see [`is_paused`].
     claimed_tasks: HashMap<TaskOrder, Option<Offered>>,
     /// The latest poll of each worker identity and version, with its time.
     pollers: HashMap<(String, String), (UnixNanos, Poll)>,
-    /// Each shard's last reported backlog, minus the tasks that were dispatched since.
+    /// Each shard's last reported backlog, minus the tasks that were dispatched since, by the shard's group id.
     backlogs: HashMap<u64, Backlog>,
     /// The configuration that operators have set.
     config: Option<Arc<TaskQueueConfig>>,
@@ -168,6 +173,7 @@ struct Queue {
     withdrawal: Option<Withdrawal>,
     /// The monotonic and wall-clock time of the last poll, for converting one to the other.
     clock: (Instant, UnixNanos),
+    /// When the queue last had a poll or an offer.
     used: Instant,
     last_poll: Instant,
     /// Whether any worker has polled the queue since this node began to broker it, even one that is no longer listed.
@@ -179,8 +185,8 @@ struct Queue {
     /// Whether the worker has announced its shutdown. It may still poll for a while.
     leaving: bool,
     /// Whether shards may have offered tasks that this broker has dropped.
-    lacks_offers: bool,
-    /// Its estimated size in bytes, unless it may have grown since that was measured.
+    is_missing_offers: bool,
+    /// The queue's estimated size in bytes, or `None` if it may have grown since it was measured.
     weight: Option<usize>,
 }
 
@@ -197,11 +203,14 @@ struct Throughput {
 struct Backlog {
     levels: BTreeMap<LevelKey, LevelBacklog>,
     reported_at: Instant,
-    /// Whether the shard reports as `Offer::is_backlog_by_target` describes.
+    /// Whether `levels` is divided by the version that the tasks go to. Otherwise it is divided by the version in the
+    /// keys of the tasks' rows, which is empty for tasks that are not pinned.
     is_by_target: bool,
-    /// The slots that the shard had. Empty if it did not say.
+    /// The shard's slots at the time of the report. Empty if the report did not name them.
     slots: Range<u32>,
+    /// Whether the shard has more fairness keys waiting than it keeps in memory.
     is_crowded: bool,
+    /// Whether the shard has dropped waiting tasks from its memory because their fairness keys are at their limits.
     has_spilled_flows: bool,
 }
 
@@ -250,6 +259,7 @@ pub struct Match {
     pub ticket: Option<Ticket>,
     /// Number of earlier claims that ended without a decision.
     claims: u32,
+    /// When the poll arrived and when it expires, for putting it back if the claim fails.
     since: Instant,
     until: Instant,
 }
@@ -283,7 +293,7 @@ impl Brokers {
                 until,
             });
         }
-        if std::mem::take(&mut queue.lacks_offers) {
+        if std::mem::take(&mut queue.is_missing_offers) {
             self.work.lock().followups.push(Followup::RequestOffers(key.clone()));
         }
         self.matches_in(&key, &mut queue, now)
@@ -312,7 +322,8 @@ impl Brokers {
         changed.iter().flat_map(|key| self.matches(key, now)).collect()
     }
 
-    /// Records a membership change. Queues may have moved here whose workers have not registered yet.
+    /// Records a membership change. Queues may have moved to this node, and their polls may not have been registered
+    /// here yet.
     pub fn note_reassignment(&mut self, now: Instant) {
         self.since = Some(now);
     }
@@ -442,7 +453,8 @@ impl Brokers {
                 claims: 0,
             };
             match queue.claimed_tasks.get_mut(&order) {
-                // The offer shows that the task has a leader again, as after a split or a transfer.
+                // The offer shows that the task has a leader again, as after a split or a leadership transfer, so the
+                // task need not wait for its retry.
                 Some(kept) if is_paused(kept.as_ref()) => {
                     queue.claimed_tasks.remove(&order);
                     queue.keep(order, offered, now);
@@ -564,8 +576,9 @@ impl Brokers {
             .collect()
     }
 
-    /// Removes expired polls, stale backlog reports and idle queues, from a batch of the first `left` queues. Returns
-    /// how many are left. Start with `usize::MAX`, and let other work use the brokers between the calls.
+    /// Removes expired polls, stale backlog reports and idle queues. The first `left` queues remain to be visited, and
+    /// one call visits the last [`EXPIRE_BATCH`] of them. Returns the new value of `left`. Start with `usize::MAX`, and
+    /// let other work use the brokers between the calls.
     pub fn expire_some(&mut self, left: usize, now: Instant) -> usize {
         let end = left.min(self.queues.len());
         let start = end.saturating_sub(EXPIRE_BATCH);
@@ -602,7 +615,8 @@ impl Brokers {
     }
 }
 
-/// Returns whether an entry of `claimed_tasks` waits for the retry of an undecided claim, and has none in flight.
+/// Returns whether an entry of `claimed_tasks` is a task that waits for the retry of an undecided claim, instead of
+/// having a claim in flight.
 fn is_paused(kept: Option<&Offered>) -> bool {
     kept.is_some_and(|offered| offered.claims > 0)
 }

@@ -2,8 +2,8 @@
 //! task's shard, which decides whether the task starts.
 //!
 //! # Contract
-//! Claims for the same node are batched: a request contains all claims that were made before its sender task ran. There
-//! is no batching delay, and a request never waits for an earlier request.
+//! Claims for the same remote node are batched: the task that sends them takes all claims that were made before it ran,
+//! up to [`BATCH_MAX`] for each request. There is no batching delay, and a request never waits for an earlier request.
 //!
 //! Each claim is decided independently. The response contains all outcomes. Outcomes that are known earlier are also
 //! sent ahead as notices, so a stuck shard delays only the polls that were matched with its own tasks.
@@ -24,10 +24,11 @@ use super::{CLAIM_RETRY, CLAIM_TIMEOUT, Queues};
 /// Most claims in one request.
 const BATCH_MAX: usize = 64;
 
-/// The claims of this node's brokers that are on their way. Each occupies a poll, which limits their number.
+/// The claims of this node's brokers that have no outcome yet. Their number is bounded, because each occupies a poll or
+/// counts towards the limit of its start queue.
 #[derive(Debug)]
 pub(super) struct Claims {
-    /// By destination node. Each entry has a task that is about to send it.
+    /// By destination node. For each entry, a Tokio task has been spawned that will send its claims.
     unsent: BTreeMap<u64, Vec<Match>>,
     /// By batch id. A claim is taken out when its outcome arrives.
     batches: BTreeMap<u64, Vec<Option<Sent>>>,
@@ -66,7 +67,8 @@ impl Claims {
         }
     }
 
-    /// Takes out the claims that `outcomes` is the first to decide.
+    /// Removes and returns the claims for which `outcomes` has a decision. Those that an earlier message decided are
+    /// already gone.
     fn take_decided(&mut self, outcomes: &ClaimOutcomes) -> Vec<(Sent, Outcome)> {
         let claims = self.batches.get_mut(&outcomes.batch_id).into_iter().flatten();
         let decided = claims.zip(&outcomes.outcomes).filter_map(|(sent, outcome)| {
@@ -93,7 +95,8 @@ impl Queues {
         }
         while let Some(first) = undecided.next().await {
             if !undecided.is_empty() {
-                // The other shards are often about to decide too, which saves a notice.
+                // The other shards are often about to decide too. Yield, so that one message carries their outcomes as
+                // well.
                 tokio::task::yield_now().await;
             }
             let others = iter::from_fn(|| undecided.next().now_or_never().flatten());
@@ -237,7 +240,8 @@ impl Queues {
     /// Repeats a claim at the shard's current leader until its outcome is known. The task may have started for this
     /// poll, in which case no other poll can get it.
     async fn repeat(&self, matched: &Match) -> Outcome {
-        // Only the first claim carries the ticket. If that start is undone, a repetition must not start the task again.
+        // Only the first claim carries the ticket, which allows one start under a concurrency limit. If that start is
+        // undone, a repeated claim must not use the same ticket to start the task again.
         let claim = Claim {
             ticket: None,
             ..claim_of(matched)

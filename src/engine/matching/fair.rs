@@ -1,11 +1,13 @@
 //! The fair scheduler, which orders the tasks of one queue: strictly by priority, and within a priority by weighted
 //! fair sharing among fairness keys.
 //!
+//! A broker has one scheduler for each deployment version of a queue (`broker/pool.rs`).
+//!
 //! # Contract
 //! This is stride scheduling. Each key of a priority has a *pass*, which grows by 1/weight with each dispatched task.
 //! The key with the smallest pass goes next, and its oldest task is dispatched. A new or idle key starts at the
-//! priority's current pass, so it gains no credit for its idle time and does not wait for the others. With a single
-//! key, the order is FIFO.
+//! priority's current pass, so it gains no credit for its idle time, and does not wait for the other keys' backlogs.
+//! With a single key, the order is FIFO.
 //!
 //! The scheduler can choose only among the tasks that it holds. Shards therefore offer the oldest tasks of every key
 //! (see `shard/backlog.rs`).
@@ -274,7 +276,8 @@ impl<K: Ord + Clone, V> FairScheduler<K, V> {
     }
 }
 
-/// Returns the least item that `admits` accepts. That costs more than a comparison, so it is asked last.
+/// Returns the least item that `admits` accepts. `admits` costs more than a comparison, so it is called only for an
+/// item that is the least so far.
 pub fn min_admitted<T>(
     items: impl Iterator<Item = T>,
     compare: impl Fn(&T, &T) -> Ordering,

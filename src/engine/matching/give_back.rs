@@ -1,5 +1,8 @@
 //! Returns a task to its queue if it was started but did not reach a worker, so that it need not time out first.
 //!
+//! The shard's leader *delivers* a started task to the node on which its poll waits. Each delivery of a workflow or
+//! activity task carries an *undo*: the input that makes the shard reverse the start.
+//!
 //! # Contract
 //! Only the node on which a poll waits knows whether the poll received its task. So when a connection fails, the sender
 //! asks that node about the workflow tasks that it recently sent there. If that node has failed too, the sender undoes
@@ -41,7 +44,8 @@ pub struct Undo {
 }
 
 impl Queues {
-    /// Serves `check_deliveries` for `shard_node`.
+    /// Serves the request `check_deliveries`: undoes those of `deliveries`, sent by `shard_node`, that certainly
+    /// reached no poll on this node.
     pub fn serve_delivery_check(&self, shard_node: u64, deliveries: Vec<Deliver>) {
         for delivery in self.inner.polls.end_unserved(deliveries) {
             self.give_back(shard_node, polls::give_back(&delivery));
@@ -70,7 +74,7 @@ impl Queues {
     }
 
     /// Remembers a delivery for as long as a connection failure could still lose it, so that its start can be undone.
-    /// Activities are not tracked. A lost one is recovered by its timeouts.
+    /// Activities are not tracked. A lost activity task is recovered by its timeouts.
     pub(super) fn track_unconfirmed(&self, to: u64, poll_id: u64, back: Box<Undelivered>) {
         let now = Instant::now();
         let mut delivered = self.inner.delivered.lock();
@@ -104,7 +108,7 @@ impl Queues {
                 self.undelivered(back);
             }
         }
-        // A stopping node closes its connections only after it has received its tasks.
+        // A stopping node closes its connections only after it has received its tasks, so its deliveries need no check.
         let is_stopping = self.inner.peers.stop_phase(node) >= StopPhase::Closing;
         let queues = self.clone();
         self.inner.tasks.spawn(async move {

@@ -1,5 +1,8 @@
 //! Counts the runs that hold the permits of a namespace's workflow limits, and decides whether another may begin.
 //!
+//! The start queue's limiter (`limiter.rs`) keeps these counts at the broker. A *lane* is the waiting runs that have
+//! the same workflow type and depth.
+//!
 //! # Contract
 //! Up to four limits apply to a run: the limit on all workflow types and the limit on its own type, each both in total
 //! and for its fairness key. One limiter serves all of them, so a run gets either all of its permits or none.
@@ -38,7 +41,7 @@ struct Counts {
     by_key: BTreeMap<String, Ranks>,
 }
 
-/// Numbers of holders by rank. None is 0.
+/// Numbers of holders by rank (see [`CHILDLESS`]). A rank without holders has no entry.
 #[derive(Debug, Default)]
 struct Ranks(BTreeMap<u32, u32>);
 
@@ -74,7 +77,7 @@ impl Holders {
         &NONE
     }
 
-    /// Replaces one addend of a class's counts, `old`, with `new`.
+    /// Subtracts `old` from a class's counts and adds `new`, as when one shard's count for the class changes.
     pub fn replace(&mut self, class: &str, old: u32, new: u32) {
         let Some((rank, workflow_type, key)) = parse(class) else {
             return;
@@ -130,7 +133,7 @@ impl Holders {
         by_key.map(|(key, ranks)| (key.as_str(), ranks.against(0)))
     }
 
-    /// Describes a fairness key under the limit of a type. The throttle is only that of the key's own limit.
+    /// Describes a fairness key under the limit of a type. The throttle reflects only the key's own limit.
     pub fn describe_key(&self, workflow_type: &str, limit: &ConcurrencyLimit, key: &str) -> KeyStatus {
         let running = self.of_key(workflow_type, key, 0);
         let max = start_queue::key_max(limit, key);
@@ -157,12 +160,13 @@ impl Holders {
 }
 
 impl Ranks {
+    /// Returns the number of holders that count against a run at `depth`: all except the parents at a lesser depth.
     fn against(&self, depth: u32) -> u32 {
         let from = if planted!(ParentsKeepPermits) { 0 } else { depth };
         self.0.range(from..).map(|(_, count)| count).sum()
     }
 
-    /// Replaces one addend of a rank's count. Returns whether no holder is left.
+    /// Subtracts `old` from a rank's count and adds `new`. Returns whether no holder is left at any rank.
     fn replace(&mut self, rank: u32, old: u32, new: u32) -> bool {
         let count = self
             .0
@@ -182,6 +186,7 @@ fn types_of(workflow_type: &str) -> impl Iterator<Item = &str> {
     std::iter::once(ALL_TYPES).chain((workflow_type != ALL_TYPES).then_some(workflow_type))
 }
 
+/// Encodes a class. It includes the length of the workflow type, so that `parse` can tell where the key begins.
 fn class(rank: u32, workflow_type: &str, key: &str) -> String {
     format!("{rank}/{}/{workflow_type}{key}", workflow_type.len())
 }

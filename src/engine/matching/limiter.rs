@@ -1,5 +1,10 @@
 //! Enforces the concurrency limit of one task queue, or the workflow limits of one namespace, at its broker.
 //!
+//! The brokers own the limiters (`broker/limits.rs`). A limiter sends a *count request* to a shard, which responds with
+//! a *stream* of numbered reports: the first has all its counts, and later ones have the changes. Each request has a
+//! *floor*, a ticket number that identifies the stream. Once the shard has committed the request, tickets with a lower
+//! number are void. A *recount* is a new request to a shard that was already counted.
+//!
 //! # Contract
 //! The shards hold the authoritative count: they store one permit row for each running attempt. A broker's *limiter*
 //! maintains an upper bound on the number of those rows. A shard starts an attempt only if the claim has a *ticket*,
@@ -22,7 +27,7 @@
 //! | A report is lost | The next one reveals the gap, and causes a recount. Shards report at least every ten seconds |
 //! | A shard has a new leader | The shard reports this, and refuses tickets until a recount |
 //! | A shard splits | Both halves report this. Once one half is counted, no ticket is issued until the other is too |
-//! | A shard is silent | Its permits still count. After one failed ticket it gets no more, but other shards do |
+//! | A shard does not respond | Its permits still count. After one failed claim, only other shards get tickets |
 //! | A shard reports a higher ballot | After a pause, the limiter starts over with an even higher ballot |
 
 use std::collections::BTreeMap;
@@ -46,7 +51,8 @@ pub const RUNNING_MAX: u32 = 150_000;
 /// shard does not respond. It begins short, because a shard ignores requests until it has learned of a new limit.
 const COUNT_PAUSE_MIN: Duration = Duration::from_millis(50);
 const COUNT_PAUSE_MAX: Duration = Duration::from_millis(500);
-/// How long a replaced owner waits before it competes again. Two brokers thus take turns, and both make progress.
+/// How long a limiter that has seen a higher ballot waits before it competes again. Two brokers thus take turns, and
+/// both make progress.
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(1);
 /// Size of a count or a ticket, with a fairness key of maximum length.
 pub(super) const COUNT_BYTES: usize = 160;
@@ -71,7 +77,8 @@ pub(crate) struct Limiter {
     first_ask_at: Instant,
     /// Whether the counts cover each slot exactly once.
     is_covered: bool,
-    /// When to ask the shards that are not in `shards`. Set while a split has left the counts incomplete.
+    /// When to send a count request to the shards that are not in `shards`, such as the child of a split. Set while a
+    /// split has left the counts incomplete.
     search_at: Option<Instant>,
     next_ticket: u64,
     /// The tickets that no report has accounted for, each with its shard and its fairness key.
@@ -86,7 +93,7 @@ struct Shard {
     stream: Option<(u64, u64)>,
     /// The slots that the stream covers, if its reports name them.
     extent: Option<Extent>,
-    /// The reported counts, by fairness key. None is 0.
+    /// The reported counts, by fairness key. A key without permits has no entry.
     running: BTreeMap<String, u32>,
     /// Set during a recount: the lowest floor that ends it.
     awaits_floor: Option<u64>,
@@ -99,9 +106,9 @@ struct Shard {
 #[derive(Debug, Default)]
 struct Used {
     total: u32,
-    /// No entry is 0.
+    /// A key without permits has no entry.
     by_key: BTreeMap<String, u32>,
-    /// Set for a start queue, whose keys are classes.
+    /// Set for a start queue. There, the keys of `by_key` are not fairness keys but classes of runs (`holders.rs`).
     holders: Option<Holders>,
 }
 
@@ -167,8 +174,8 @@ impl Limiter {
         self.ballot.term
     }
 
-    /// Applies a changed limit or shard map. Returns `false` if a new limiter is needed, because the limit was removed
-    /// in between.
+    /// Applies a changed limit or shard map. Returns `false` if a new limiter is needed, because the limit has a new
+    /// generation, as it does when it was removed and set again.
     pub fn update(&mut self, limit: &Arc<ConcurrencyLimit>, groups: &[u64]) -> bool {
         let continues = limit.generation == self.limit.generation;
         if continues {
@@ -202,13 +209,14 @@ impl Limiter {
     /// Returns the estimated memory use in bytes.
     pub fn bytes(&self) -> usize {
         let reported: usize = self.shards.values().map(|shard| shard.running.len()).sum();
-        // A class is also counted by key and rank, for its type and for all types.
+        // In a start queue, `Holders` has four more counts for each class: by key and by rank, both for the run's type
+        // and for all types.
         let copies = if self.used.holders.is_some() { 5 } else { 1 };
         let counts = reported + copies * self.used.by_key.len() + self.tickets.len();
         size_of::<Self>() + self.shards.len() * size_of::<(u64, Shard)>() + counts * COUNT_BYTES + self.spilled.bytes()
     }
 
-    /// Returns why no task of the queue may start.
+    /// Returns why no task of the queue may start, or `Throttle::None` if the queue as a whole has room.
     pub fn queue_throttle(&self) -> Throttle {
         if !self.is_covered() {
             Throttle::Counting
@@ -242,7 +250,8 @@ impl Limiter {
         &mut self.spilled
     }
 
-    /// Recalls the spilled flows whose keys have got room. Incomplete counts would show room for too many.
+    /// Recalls the spilled flows (`spilled.rs`) whose keys are below their limit again. Does nothing until all shards
+    /// are counted, because incomplete counts would show room for too many keys.
     pub fn recall_flows(&mut self, now: Instant) {
         if self.is_covered() {
             self.spilled
@@ -259,8 +268,8 @@ impl Limiter {
         self.spilled.expire_spill_requests(now) || !late.is_empty()
     }
 
-    /// Returns whether tickets may be issued for a shard's tasks. Otherwise a shard that does not respond would collect
-    /// all free permits.
+    /// Returns whether tickets may be issued for a shard's tasks, which is not the case while its counts are awaited.
+    /// Without this rule, a shard that does not respond would collect all free permits.
     pub fn trusts(&self, group_id: u64) -> bool {
         self.shards
             .get(&group_id)
@@ -296,6 +305,7 @@ impl Limiter {
             .get_mut(&group_id)
             .filter(|shard| shard.awaits_floor.is_none())
         {
+            // The next count request has at least this floor.
             shard.awaits_floor = Some(self.next_ticket + 1);
             self.spilled.forget_shard(group_id);
             metrics::counter!("concurrency_limit_recounts").increment(1);
@@ -369,6 +379,8 @@ impl Limiter {
             return;
         };
         let (floor, sequence) = shard.stream.unwrap_or_default();
+        // Report 1 begins a stream. A report with the number 0 has no counts, as after a change of leader, so it causes
+        // a recount, like a gap in the numbers.
         if owner.floor > floor && report.sequence == 1 {
             self.begin_stream(&report, owner.floor, now);
             self.apply(owner.floor, report);
@@ -455,7 +467,8 @@ impl Limiter {
                 shard.running.insert(key, count);
             }
         }
-        // A shard that is being recounted may be silent, and reports its flows again anyway.
+        // Ignore the spilled flows of a shard that is being recounted. It might not respond to a recall, and it reports
+        // its flows again anyway.
         if shard.awaits_floor.is_none() {
             for flow in report.spilled {
                 self.spilled.on_report(report.group_id, flow);
@@ -473,7 +486,8 @@ impl Limiter {
             .iter()
             .all(|extent| extent.generation <= slots::FIRST_GENERATION)
         {
-            // All counts are from before the first split, and every map has the shards of that time.
+            // All counts are from before the cluster's first split. Every shard map lists the shards of that time, so
+            // it is enough that each known shard has reported.
             self.is_covered = self.shards.values().all(|shard| shard.stream.is_some());
             return;
         }
@@ -517,6 +531,7 @@ impl Shard {
             stream: None,
             extent: None,
             running,
+            // Any floor ends the first count.
             awaits_floor: Some(0),
             ask_at,
             pause: COUNT_PAUSE_MIN,
@@ -545,7 +560,7 @@ impl Used {
         self.by_key.get(key).copied().unwrap_or(0)
     }
 
-    /// Replaces one addend of the sums, `old`, with `new`.
+    /// Subtracts `old` from the sums and adds `new`, as when a shard's count for `key` changes or a ticket is closed.
     fn replace(&mut self, key: &str, old: u32, new: u32) {
         self.total = self.total.saturating_sub(old).saturating_add(new);
         if let Some(holders) = &mut self.holders {

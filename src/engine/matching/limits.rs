@@ -1,5 +1,7 @@
 //! Runs the limiters of the limited queues that this node brokers: sends their count requests, passes on the shards'
 //! reports, and publishes their metrics. The protocol is described in `limiter.rs`.
+//!
+//! A *count request* asks shards how many they are running.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -96,7 +98,7 @@ impl Queues {
         };
 
         let mut mine = Vec::new();
-        // A held cluster sends nothing.
+        // A held cluster must not send count requests, so it keeps no limiters.
         if !view.is_held() {
             for (namespace_id, name, _) in view.concurrency_limits().iter() {
                 let queue = LimitedQueue::new(namespace_id, name);

@@ -1,5 +1,7 @@
 //! Builds one page of a namespace's task queues by merging partial lists from shards and brokers, in any order.
 //!
+//! A *source* is a shard, which knows its waiting tasks, or a broker, which knows its pollers.
+//!
 //! # Contract
 //! A listing keeps only the queues that sort first, so its memory does not grow with the number of queues. If it has
 //! dropped a queue, or a source returned only some of its queues, the page ends before the first queue whose data may
@@ -23,7 +25,7 @@ pub struct Listing {
     queues: BTreeMap<(String, i32), ListedQueue>,
     /// The last queue of the page, once it is known that others follow.
     last: Option<(String, i32)>,
-    /// See `QueuePage::lacks_attempts`.
+    /// Whether some shard could not tell which of its queues have silent attempts.
     lacks_attempts: bool,
 }
 
@@ -97,7 +99,7 @@ impl Listing {
         );
     }
 
-    /// Records that a worker of `version`, which sends no heartbeats, has a long attempt of the queue.
+    /// Records that the queue has a silent attempt on a worker of `version`.
     pub fn add_silent_attempt(&mut self, key: &QueueKey, version: &str) {
         self.add(
             key,
@@ -158,7 +160,8 @@ impl Listing {
     }
 
     /// Adds what one source knows about a version. Sources have different tasks, but a queue's former broker may still
-    /// remember the same pollers as its current one.
+    /// remember the same pollers as its current broker. So task counts are added, but for pollers the highest count is
+    /// used.
     pub(super) fn add(&mut self, key: &QueueKey, version: &str, load: &QueueLoad) {
         let Some(queue) = self.entry(key) else { return };
         let known = queue.versions.entry(version.to_owned()).or_default();
@@ -169,7 +172,7 @@ impl Listing {
     }
 }
 
-/// Returns the load of different tasks and workers together.
+/// Adds up loads that have no tasks or workers in common.
 pub fn sum_of_loads<'a>(loads: impl IntoIterator<Item = &'a QueueLoad>) -> QueueLoad {
     let both = |a: Option<Timestamp>, b: Option<Timestamp>| a.into_iter().chain(b);
     loads.into_iter().fold(QueueLoad::default(), |sum, load| QueueLoad {

@@ -1,4 +1,6 @@
 //! The interface through which matching reaches the shard replicas on this node.
+//!
+//! Brokers' messages to shards arrive here.
 
 use std::fmt::Debug;
 
@@ -25,10 +27,10 @@ pub trait LocalShards: Debug + Send + Sync {
     /// Asks one or all of the shards that this node leads to offer a queue again, because its broker is missing tasks.
     fn reoffer_queue(&self, queue: &QueueKey, group_id: Option<u64>);
 
-    /// Passes a broker's request to count running attempts to those of its shards that this node leads.
+    /// Passes a broker's request to count running attempts to each requested shard that this node leads.
     fn count_permits(&self, request: &CountPermits);
 
-    /// Passes a broker's request to spill or recall flows to its shard, if this node leads that.
+    /// Passes a broker's request to spill or recall flows to its shard, if this node leads that shard.
     fn spill(&self, request: SpillRequest);
 
     /// Asks a shard to start a task that a broker matched with a poll. Returns the channel for the outcome, or `None`

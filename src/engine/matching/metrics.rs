@@ -41,7 +41,7 @@ pub struct QueueSeries {
 #[derive(Debug)]
 pub(super) struct ClaimTimer {
     namespace: Arc<Namespace>,
-    /// Its `operation` label where it is served, and where it is sent.
+    /// The claim's two `operation` labels: on the shard that serves it, and on the broker that sends it.
     operation: (&'static str, &'static str),
     began: Instant,
 }
@@ -151,7 +151,8 @@ impl Queues {
     /// Adds the backlogs of the queues that this node brokers to the current round of `gauges`.
     pub fn sample_backlogs(&self, gauges: &mut SampledGauges) {
         let backlogs = self.inner.brokers.read().backlogs(self.inner.clock.wall());
-        // A queue that has moved stays here until it expires.
+        // A queue that has moved to another broker stays here until it expires. Skip it, so that its backlog is not
+        // reported twice.
         let is_reported =
             |queue: &QueueKey| queue.kind() != TaskKind::StartQueue && self.broker_of(queue) == self.inner.me;
         for (queue, count, age) in backlogs.iter().filter(|(queue, ..)| is_reported(queue)) {
@@ -175,7 +176,8 @@ impl Queues {
     }
 }
 
-/// Counts tasks that were added to a queue without workers. The server's own workers start only once they have a task.
+/// Counts tasks that were added to a queue without workers. The internal task queue is left out, because the server's
+/// own workers start only once they have a task.
 pub(super) fn count_unpolled_tasks(queue: &QueueKey, tasks: u64) {
     if tasks > 0
         && queue.name != INTERNAL_TASK_QUEUE

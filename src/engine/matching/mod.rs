@@ -1,10 +1,15 @@
 //! Task queues. Brokers match waiting polls with the tasks that shards offer. A poll waits on the node that its worker
 //! called, which need not be the queue's broker.
 //!
+//! [`Queues`] is the entry point. The dispatcher (`routing/dispatcher.rs`) *parks* each worker's poll here: the poll
+//! waits on this node, and is *registered* with its broker. Shards send their offers and *deliver* the tasks that they
+//! have started. A start is *undone* if its task reached no worker (`give_back.rs`).
+//!
 //! # Contract
-//! Nothing here is persisted. A queue's broker is the live member that ranks first for it (`rendezvous.rs`). It is safe
-//! for two nodes to broker the same queue, because a match only leads to a claim. The shard that owns the task decides
-//! whether the claim succeeds. For a queue with a concurrency limit, shards accept only one broker (`limiter.rs`).
+//! Nothing here is persisted. A queue's broker is the live member that ranks first for it (`rendezvous.rs`), leaving
+//! out members that are stopping or unfit (`stop.rs`). It is safe for two nodes to broker the same queue, because a
+//! match only leads to a claim. The shard that owns the task decides whether the claim succeeds. For a queue with a
+//! concurrency limit, shards accept only one broker (`limiter.rs`).
 //!
 //! Polls are re-registered and tasks are offered again whenever brokers move. Every ten seconds and after a
 //! reconnection, polls are re-registered and shards confirm their offers (`broker/digest.rs`). This recovers from any
@@ -84,7 +89,8 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of undos that a node retries concurrently. Beyond this limit, an undo is sent once to the node that
 /// delivered the task, and is not retried.
 const UNDOS_MAX: usize = 10_000;
-/// Most tasks of one queue that a shard offers at once, unless the queue has dozens of priorities.
+/// Most tasks of one queue that a shard offers at once: 512 for each of 16 priorities. A shard can exceed it only if
+/// the queue has dozens of priorities.
 pub const OFFERED_PER_QUEUE_MAX: usize = 16 * 512;
 
 /// A node's handle to the task queues. Cheap to clone.
@@ -97,8 +103,8 @@ pub struct Queues {
 struct Inner {
     me: u64,
     members: RwLock<stop::Members>,
-    /// Whether this node has withdrawn its polls. Read-locked while a poll is registered, so that no registration
-    /// follows the withdrawal.
+    /// Whether this node is stopping and has taken its polls back from the brokers (`stop.rs`). Read-locked while a
+    /// poll is registered, so that no registration follows the withdrawal.
     withdrawn: RwLock<bool>,
     /// Claims that shards on this node are deciding, and started tasks whose events are being read.
     starts: InFlight,
@@ -111,12 +117,13 @@ struct Inner {
     clock: Arc<dyn Clock>,
     polls: polls::Polls,
     nexus: nexus::NexusTasks,
-    /// Never locked twice by one thread, so no notice is sent while it is held.
+    /// A thread must never lock this twice. A notice to this node is handled inline and may take the lock, so no notice
+    /// is sent while the lock is held.
     brokers: RwLock<broker::Brokers>,
     claims: Mutex<claims::Claims>,
     /// Wakes [`Queues::run_limits`] when a limiter needs a recount, or the brokers have changed.
     limiter_work: Notify,
-    /// Recently delivered workflow tasks and queries, by destination node.
+    /// Recently delivered tasks other than activities, by destination node. A connection failure may have lost them.
     delivered: Mutex<HashMap<u64, give_back::Unconfirmed>>,
     /// Receives the ids of namespaces that have tasks for the server's internal workers.
     internal_work: OnceLock<mpsc::Sender<String>>,
@@ -207,8 +214,10 @@ impl Queues {
         }
     }
 
-    /// Expires the brokers' queues in batches, because every poll and offer waits for it.
+    /// Removes the brokers' expired polls and idle queues. It releases the write lock between batches of queues,
+    /// because every poll and offer waits for that lock.
     async fn expire(&self) {
+        // The number of queues still to visit. `usize::MAX` stands for all of them.
         let mut left = usize::MAX;
         loop {
             left = self.inner.brokers.write().expire_some(left, Instant::now());
@@ -219,8 +228,8 @@ impl Queues {
         }
     }
 
-    /// Sets the members that currently respond and those that are `unfit` as brokers, and moves polls to their new
-    /// brokers.
+    /// Sets the members that currently respond and those that are `unfit` as brokers, for example because they are
+    /// stalled, and moves polls to their new brokers.
     pub fn set_members(&self, mut members: Vec<u64>, unfit: Vec<u64>) {
         if !members.contains(&self.inner.me) {
             members.push(self.inner.me);
@@ -297,7 +306,8 @@ impl Queues {
             self.handle_delivery(self.inner.me, delivery);
         } else {
             let back = polls::give_back(&delivery);
-            // Node `to` may have crashed, because brokers keep matching the polls of a crashed node for a while.
+            // Node `to` may have crashed, because brokers keep matching the polls of a crashed node for a while. So if
+            // nothing has arrived from it lately, undo the start instead of sending the task.
             if self.inner.peers.is_silent(to) {
                 return self.undelivered(back);
             }
@@ -314,8 +324,8 @@ impl Queues {
         }
     }
 
-    /// Undoes the starts of tasks that were never sent, which is safe even for activities. The other unsent notices are
-    /// ignored here, because they are sent again later.
+    /// Undoes the starts of tasks that were never sent, which is safe even for activities. Other unsent notices are
+    /// ignored here, because the periodic refresh recovers from their loss.
     fn undo_unsent(&self, notices: Vec<Notice>) {
         for notice in notices {
             if let Some(notice::Kind::Deliver(delivery)) = notice.kind
@@ -326,7 +336,7 @@ impl Queues {
         }
     }
 
-    /// Sends a notice to a node, which may be this one. The periodic refresh or a timeout recovers from a lost notice.
+    /// Sends a notice to any node, including this node. The periodic refresh or a timeout recovers from a lost notice.
     fn send_notice(&self, node: u64, kind: notice::Kind) {
         if node == self.inner.me {
             self.notice(node, kind);
@@ -397,6 +407,7 @@ impl Queues {
             self.handle_announcement(&PollRegister {
                 queue: Some(queue.clone()),
                 poll: Some(*poll),
+                // Unused: an announcement only lists the worker as a poller, and no poll waits.
                 left_ms: 0,
             });
         }
@@ -494,7 +505,8 @@ impl Queues {
         self.send_notice(self.broker_of(queue), notice::Kind::PollCancel(cancel));
     }
 
-    /// Locks the brokers for an addition. Other queues wait only if it first needs `make_room`.
+    /// Read-locks the brokers, so that the caller can add a poll or an offer. If `has_room` returns false, this first
+    /// runs `make_room` under the write lock, which makes all other queues wait.
     fn brokers_with_room(
         &self,
         has_room: impl FnOnce(&broker::Brokers) -> bool,
@@ -510,8 +522,9 @@ impl Queues {
         RwLockWriteGuard::downgrade(brokers)
     }
 
-    /// Locks the brokers with room for a poll. Returns `None` if the poll's worker has shut down, because it would be
-    /// listed as a poller again. `forget_poller` needs the write lock, so it cannot run while the result is held.
+    /// Locks the brokers with room for a poll. Returns `None` if the poll's worker has shut down, because adding the
+    /// poll would list that worker as a poller again. `forget_poller` needs the write lock, so it cannot run between
+    /// this check and the addition.
     fn brokers_for_poll(&self, register: &PollRegister, now: Instant) -> Option<RwLockReadGuard<'_, broker::Brokers>> {
         let brokers = self.brokers_with_room(
             |brokers| brokers.has_room_for_poll(register),
@@ -531,6 +544,7 @@ impl Queues {
         self.claim_all(matches);
     }
 
+    /// Lists a worker as a poller before its poll arrives.
     fn handle_announcement(&self, register: &PollRegister) {
         let now = Instant::now();
         if let (Some(brokers), Some(queue), Some(poll)) =
@@ -571,7 +585,8 @@ impl Queues {
 
     fn handle_delivery(&self, from: u64, delivery: Box<Deliver>) {
         if delivery.task.is_none() {
-            // A delivery that can be undone did start a task, of a kind that this version does not know.
+            // A delivery without a task is normally a withdrawal. If it has an undo message, the shard did start a
+            // task, of a kind that this binary cannot decode, so undo that start.
             if delivery.undo.is_some() {
                 self.give_back(from, polls::give_back(&delivery));
             }
@@ -621,6 +636,7 @@ impl Queues {
         }
     }
 
+    /// Calls `find_matches` after `pause`, and claims the matches that it returns.
     fn match_later(
         &self,
         pause: Duration,
@@ -657,6 +673,7 @@ impl Queues {
         self.inner.starts.begin()
     }
 
+    /// Tells the shard on `node` that the broker has dropped an offered task without a claim, and why.
     fn report(&self, node: u64, group_id: u64, queue: &QueueKey, task: OfferedTask, outcome: Outcome) {
         let result = ClaimResult {
             queue: Some(queue.clone()),

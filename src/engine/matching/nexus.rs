@@ -1,12 +1,15 @@
 //! The Nexus tasks whose callers wait on this node.
 //!
+//! `routing/dispatcher/nexus.rs` adds a task for each Nexus request that a worker must handle, and waits for its
+//! result.
+//!
 //! # Contract
 //! A Nexus task is never persisted. It stays in the memory of its caller's node, which acts as the task's shard: it
 //! offers the task to the queue's broker, decides claims, and delivers the task to the poll's node. The worker's result
 //! returns here, from whichever node the worker calls.
 //!
-//! A broker holds only offers, so losing one loses no task. A task that may not have reached its worker is offered
-//! again. A task can therefore be delivered twice, and the first result counts.
+//! A broker holds only offers, so the loss of a broker loses no task. A task that may not have reached its worker is
+//! offered again. A task can therefore be delivered twice, and the first result counts.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -206,7 +209,8 @@ impl Queues {
         Some(waiting.result)
     }
 
-    /// Keeps a queue without workers from filling up with dead offers. If the notice is lost, a claim finds them stale.
+    /// Tells the broker to drop an offer, so that a queue without workers does not fill up with the offers of ended
+    /// tasks. If the message is lost, a later claim finds that the offer is stale.
     fn cancel_offer(&self, offer: Offer) {
         if let Some(queue) = &offer.queue {
             self.send_notice(self.broker_of(queue), notice::Kind::OfferCancel(offer));

@@ -1,8 +1,13 @@
 //! The polls that wait on this node.
 //!
+//! `Queues::park` adds each worker's poll here, and registers it with the queue's broker. A shard's leader then
+//! *delivers* a started task to the poll. The delivery carries an *undo message*: the input that makes the shard
+//! reverse the start.
+//!
 //! # Contract
-//! A poll ends exactly once: with a delivery, at its deadline, or when its client disconnects (the [`Parked`] is
-//! dropped). If a task is delivered to a poll that has ended, it is handed back so that its start can be undone.
+//! A poll ends exactly once: with a delivery, an empty response or a rejection, at its deadline, or when its client
+//! disconnects (the [`Parked`] is dropped). If a task is delivered to a poll that has ended, it is handed back so that
+//! its start can be undone.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -133,7 +138,7 @@ impl Polls {
         ids
     }
 
-    /// Returns registrations for those of the given polls that are still waiting.
+    /// Returns a registration for each of the given polls that is still waiting.
     pub(super) fn registrations(&self, ids: &[u64]) -> Vec<PollRegister> {
         let now = Instant::now();
         let waiting = self.waiting.lock();
@@ -163,7 +168,8 @@ impl Polls {
     /// # Errors
     /// Returns the delivery if the poll has ended, unless it is a duplicate of the task that the poll received.
     pub(super) fn deliver(&self, from: u64, mut delivery: Box<Deliver>) -> Result<(), Box<Deliver>> {
-        // Locked first, so that a poll which gets its task is always found in one of the two.
+        // Lock `served` first, so that another thread always finds a poll that gets a task either in `waiting` or in
+        // `served`.
         let mut served = self.served.lock();
         let Some(waiting) = self.waiting.lock().remove(&delivery.poll_id) else {
             // If the worker already has this task, undoing the start would run the attempt twice.
@@ -200,7 +206,8 @@ impl Polls {
         })
     }
 
-    /// Returns the deliveries that certainly reached no poll. Their polls end, so that they cannot arrive later.
+    /// Returns the deliveries that certainly reached no poll. Also ends the polls of all `deliveries`, so that a
+    /// delayed delivery cannot reach them later.
     pub(super) fn end_unserved(&self, mut deliveries: Vec<Deliver>) -> Vec<Deliver> {
         let served = self.served.lock();
         let served: HashSet<&(u64, Vec<u8>)> = served.iter().collect();

@@ -1,5 +1,8 @@
 //! Assigns queues to brokers by rendezvous hashing: each queue ranks all members, and the first live one is its broker.
 //!
+//! Every node computes this by itself, in `Queues::broker_of`. The *preferred region* is the one in which an operator
+//! wants leaders and brokers to run.
+//!
 //! # Contract
 //! A ranking depends only on the metadata, so a member that fails moves only its own queues. Members rank by:
 //! 1. being in the preferred region;
@@ -23,7 +26,7 @@ pub struct Topology(BTreeMap<u64, Location>);
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Location {
     is_preferred: bool,
-    /// The lowest node id in the zone.
+    /// Identifies the member's zone, by the lowest node id in that zone.
     zone: u64,
 }
 

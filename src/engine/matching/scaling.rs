@@ -1,4 +1,7 @@
 //! Measures a task queue's throughput, and advises its workers to scale their pollers up or down.
+//!
+//! Brokers use it for the rates in `DescribeTaskQueue`, and for the hint that a worker receives with each task
+//! (`broker/hints.rs`).
 
 use std::time::Duration;
 
@@ -89,7 +92,7 @@ pub struct Demand {
     pub has_backlog: bool,
     /// The age of the oldest task that still waits.
     pub backlog_age: Option<Duration>,
-    /// Clearly more tasks arrive than are dispatched.
+    /// Tasks arrive over 20 % faster than they are dispatched.
     pub outpaced: bool,
     /// A rate limit held tasks back while the poll waited.
     pub rate_limited: bool,
@@ -98,7 +101,9 @@ pub struct Demand {
 /// Decides when to advise workers to add or remove pollers, and rate limits the advice to add them.
 #[derive(Debug)]
 pub struct PollerScaler {
+    /// When the current one-second period began.
     second: Instant,
+    /// The scale-up suggestions in that period.
     given: usize,
 }
 

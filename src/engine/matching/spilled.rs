@@ -9,9 +9,9 @@
 //! # Contract
 //! While all keys stay at their limits, no messages are sent and no rows are read.
 //!
-//! The shards own this state, and include it in their permit reports. A recount (`limiter.rs`) therefore restores it
-//! after a lost report, a change of leader or broker, a split, or a recall that a shard did not confirm. Requests to
-//! spill and recall are idempotent.
+//! The shards own this state, and include it in their reports of running tasks. A *recount*, in which a shard reports
+//! everything again (`limiter.rs`), therefore restores it after a lost report, a change of leader or broker, a split,
+//! or a recall that a shard did not confirm. Requests to spill and recall are idempotent.
 //!
 //! A key's tasks are not dispatched until all shards have confirmed its recall, because any shard may have the key's
 //! oldest task.
@@ -39,7 +39,8 @@ pub(super) struct SpilledFlows {
     /// By fairness key. No entry is empty.
     by_key: BTreeMap<Arc<str>, Vec<Entry>>,
     len: usize,
-    /// The keys that may have got room, in that order and as a set.
+    /// The keys that may be below their limit again, in the order in which that happened. `is_freed` has the same keys
+    /// as a set.
     freed: VecDeque<Arc<str>>,
     is_freed: BTreeSet<Arc<str>>,
     /// The keys whose recall is in flight, with its deadline.
@@ -51,12 +52,14 @@ pub(super) struct SpilledFlows {
     requests: BTreeMap<u64, SpillRequest>,
 }
 
-/// Identifies a flow among those of its fairness key.
+/// Identifies one of the flows of a fairness key.
 #[derive(Debug, PartialEq, Eq)]
 struct Flow {
     group_id: u64,
+    /// The deployment version in the keys of the tasks' rows (`src/machine/versioning.rs`).
     key_version: Box<str>,
     priority: u32,
+    /// Whether the tasks' workflows are inside the deployment's ramp.
     is_ramped: bool,
 }
 
@@ -146,7 +149,7 @@ impl SpilledFlows {
             });
         }
         self.put(Arc::clone(&key), entries);
-        // The key may have got room while the request was on its way.
+        // The key may have fallen below its limit while the request to spill was on its way, so check it for a recall.
         if is_new {
             self.on_freed(&key);
         }
@@ -162,7 +165,7 @@ impl SpilledFlows {
         }
     }
 
-    /// Records that a key may have got room.
+    /// Records that a key may be below its limit again.
     pub fn on_freed(&mut self, key: &str) {
         if let Some((key, _)) = self.by_key.get_key_value(key)
             && self.is_freed.insert(Arc::clone(key))
@@ -171,7 +174,7 @@ impl SpilledFlows {
         }
     }
 
-    /// Records that any key may have got room.
+    /// Records that any key may be below its limit again.
     pub fn on_all_freed(&mut self) {
         self.freed.extend(
             self.by_key
@@ -181,7 +184,8 @@ impl SpilledFlows {
         );
     }
 
-    /// Recalls the flows that have got room. `is_at_limit` is given a flow's key version and fairness key.
+    /// Recalls the flows whose keys are below their limit again. `is_at_limit` is given a flow's key version and
+    /// fairness key.
     pub fn recall(&mut self, is_at_limit: impl Fn(&str, &str) -> bool, now: Instant) {
         while self.recalls.len() < RECALLS_MAX
             && let Some(key) = self.freed.pop_front()

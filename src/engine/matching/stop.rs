@@ -1,5 +1,9 @@
 //! Task queues during a graceful stop, on the stopping node and on its peers.
 //!
+//! The node's shutdown (`src/node/stop.rs`) calls it. A stopping node *withdraws*: it takes its polls back from the
+//! brokers, and stops being a broker. A *delivery* carries a started task from a shard's leader to the poll's node, and
+//! a start is *undone* if its task reached no worker. This module also chooses the members that broker queues.
+//!
 //! # Contract
 //! When [`Queues::withdraw`] returns, every task that was started for a poll on this node has arrived here, and no
 //! other will be started. A match involves two nodes, the broker and the shard's leader, so `withdraw` sends two
@@ -43,7 +47,7 @@ pub(super) struct Members {
     pub unfit: Vec<u64>,
     /// The live members that have not withdrawn for a stop.
     staying: Vec<u64>,
-    /// Those of them that are fit, or all if none is.
+    /// The members of `staying` that are not `unfit`, or all of `staying` if every one is unfit.
     pub brokers: Vec<u64>,
     pub topology: Topology,
     /// The nodes that have recently ceased to be brokers, and when.
@@ -105,7 +109,7 @@ impl Queues {
 
     /// Serves `withdraw_polls` for a stopping node.
     pub async fn serve_withdrawal(&self, node: u64) {
-        // The node's own announcement may have been lost.
+        // The node's announcement of its stop may have been lost, so treat this request as one.
         self.note_stop_phase(node, self.inner.peers.stop_phase(node).max(StopPhase::Withdrawing));
         self.inner.brokers.write().withdraw(node);
         wait_until(|| !self.inner.brokers.read().has_claims(|of| of == node)).await;
@@ -213,7 +217,8 @@ impl Queues {
         let ask = |node| {
             let response = self.inner.peers.ask(node, kind.clone(), deadline);
             async move {
-                // A crashed or hung member delays the stop only until it is detected as silent.
+                // A crashed or hung member delays the stop only until nothing has arrived from it for about two
+                // seconds.
                 tokio::select! {
                     biased;
                     response = response => response.map(drop).map_err(|error| error.to_string()),
@@ -228,8 +233,8 @@ impl Queues {
     }
 }
 
-/// Returns whether a group can commit promptly with only the `staying` nodes. `status` is that of its `leader`. A
-/// replica that is far behind acknowledges no new entry until it has caught up.
+/// Returns whether a group can commit promptly with only the `staying` nodes. `status` is the group's status on the
+/// node `leader`. A replica that is far behind acknowledges no new entry until it has caught up.
 fn has_quorum_among(status: &GroupStatus, leader: u64, staying: &[u64]) -> bool {
     let follows = |voter| {
         status

@@ -1,4 +1,7 @@
 //! Tracks worker heartbeats and shutdowns. Each node keeps the heartbeats that it receives, in memory.
+//!
+//! The frontend calls [`WorkerRegistry`] for the RPCs that record and list workers, and for `ShutdownWorker`. A list
+//! asks every member for its heartbeats. These are Temporal's worker heartbeats, not those of activities or of Raft.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -104,7 +107,8 @@ impl WorkerRegistry {
         Ok(())
     }
 
-    /// Returns whether this node has a recent heartbeat of a worker. An SDK sends those on the connection of its polls.
+    /// Returns whether this node has a recent heartbeat of a worker. An SDK sends heartbeats on the same connection as
+    /// its polls, so they arrive at the same node.
     pub fn has_heartbeat(&self, namespace_id: &str, instance_key: &str) -> bool {
         if instance_key.is_empty() {
             return false;
@@ -151,7 +155,8 @@ impl WorkerRegistry {
                 "the list of workers is incomplete because some members did not respond"
             );
         }
-        let mut is_incomplete = self.has_forgotten(namespace_id) || self.lacks_node(|node| by_node.contains_key(&node));
+        let mut is_incomplete =
+            self.has_forgotten(namespace_id) || self.is_missing_node(|node| by_node.contains_key(&node));
         for list in by_node.into_values() {
             let list = list?;
             is_incomplete |= list.is_incomplete;
@@ -175,7 +180,8 @@ impl WorkerRegistry {
         })
     }
 
-    /// Returns whether this node may have lost polls or heartbeats that their workers have not repeated yet.
+    /// Returns whether this node may have lost polls or heartbeats that their workers have not repeated yet, because it
+    /// has recently restarted or evicted one of the namespace's queues.
     fn has_forgotten(&self, namespace_id: &str) -> bool {
         let created = self
             .meta
@@ -193,7 +199,7 @@ impl WorkerRegistry {
     }
 
     /// Returns whether a node that has recently served workers is missing from the responses.
-    fn lacks_node(&self, has_responded: impl Fn(u64) -> bool) -> bool {
+    fn is_missing_node(&self, has_responded: impl Fn(u64) -> bool) -> bool {
         let members = self.queues.inner.members.read();
         let former = members
             .former
@@ -248,6 +254,7 @@ impl WorkerRegistry {
         };
         let others = ask_members(self.other_members(), |node| {
             let request = Request {
+                // `Peers::call` fills this in.
                 timeout_ms: 0,
                 trace: None,
                 kind: Some(request::Kind::WorkerShutdown(shut.clone())),

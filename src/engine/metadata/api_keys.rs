@@ -1,5 +1,8 @@
 //! Decides the creation and revocation of API keys.
 //!
+//! The meta group's leader calls it for each change (`decide.rs`), with its current view. The module also finds the
+//! keys that expire soon, for warnings and metrics.
+//!
 //! # Contract
 //! A key's record changes only when its time of last use is updated, or when it is revoked. The record of an expired or
 //! revoked key is kept for a while, so that its users get a precise error and a delayed retry of its creation cannot
@@ -26,7 +29,7 @@ const MINUTE_NANOS: i64 = 60_000_000_000;
 const RETENTION_NANOS: i64 = 7 * 24 * 60 * MINUTE_NANOS;
 /// Used instead of `RETENTION_NANOS` when there is no room for a new key. It is far longer than any client retries.
 const RETENTION_WHEN_FULL_NANOS: i64 = 10 * MINUTE_NANOS;
-/// How long before its expiry a key in use is reported, and how long after it.
+/// A key in use is reported from `WARNING_NANOS` before its expiry until `EXPIRED_WARNING_NANOS` after it.
 const WARNING_NANOS: i64 = 14 * 24 * 60 * MINUTE_NANOS;
 const EXPIRED_WARNING_NANOS: i64 = 24 * 60 * MINUTE_NANOS;
 /// A key is in use if it was used this recently, which covers a monthly job.
@@ -157,7 +160,8 @@ pub(super) fn note_use(view: &MetaView, rows: &mut BatchBuilder, ids: &[String],
     }
 }
 
-/// Returns whether a use of `key` at `now` should be recorded.
+/// Returns whether a use of `key` at `now` should be recorded. Each record costs a Raft entry, so a use is recorded at
+/// most every five minutes.
 pub fn is_use_news(key: &ApiKey, now: UnixNanos) -> bool {
     key.last_used
         .as_ref()

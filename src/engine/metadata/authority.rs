@@ -1,6 +1,9 @@
 //! Prevents a *tenant*, whose roles are limited to its own namespaces, from overriding what a cluster admin has set for
 //! a namespace. The metadata leader passes every change through [`decide_as`].
 //!
+//! A cluster admin's changes have `Authority::Operator`. The server's own changes have `Authority::System`, and neither
+//! reserve a setting nor are refused.
+//!
 //! # Contract
 //! Every change carries the [`Authority`] of its caller. The check looks at which settings change, not at which RPC
 //! requested the change. A setting that a cluster admin changes becomes *reserved*, until a cluster admin removes or
@@ -32,7 +35,7 @@ use super::view::{MetaView, NamespaceEntry};
 const RELEASE_KEY: &str = "bristlecone.release";
 /// The setting that covers deprecation, soft deletion, deletion and its delay.
 const STATE: &str = "state";
-/// The longest deletion delay that a tenant may choose, unless the configured one is longer.
+/// The longest deletion delay that a tenant may choose (30 days), unless the configured one is longer.
 const TENANT_DELAY_NANOS_MAX: i64 = 30 * 86_400 * 1_000_000_000;
 /// A tenant cannot register a name while this many deleted namespaces of that name are still stored.
 const DELETED_NAMESAKES_MAX: usize = 8;
@@ -51,6 +54,7 @@ pub fn scope<F: Future>(authority: Authority, work: F) -> impl Future<Output = F
     CURRENT.scope(authority, work)
 }
 
+/// Returns the authority of the enclosing [`scope`], or `System` outside of any scope.
 pub(super) fn current() -> Authority {
     CURRENT.try_with(|authority| *authority).unwrap_or(Authority::System)
 }
@@ -99,7 +103,9 @@ pub(super) fn decide_as(
     let after = reply.namespace.as_ref().unwrap_or(before);
     let mut reserved = reserved(before, now);
     match authority {
-        Authority::Tenant if released.is_some() => return Err(denied(format!("{RELEASE_KEY} needs a cluster admin"))),
+        Authority::Tenant if released.is_some() => {
+            return Err(denied(format!("only a cluster admin can set {RELEASE_KEY}")));
+        }
         Authority::Tenant => {
             if let Some(name) = touched.keys().find(|name| reserved.contains(*name)) {
                 return Err(denied(format!(
@@ -114,8 +120,8 @@ pub(super) fn decide_as(
         }
         Authority::Operator => {
             reserved.extend(touched.keys().cloned());
-            // Reserve the state even if it does not change. Otherwise a tenant that made the same change first could
-            // still undo it.
+            // If the admin deprecates or deletes a namespace that is already in that state, reserve the state although
+            // nothing changes. Otherwise a tenant that made the same change first could still undo it.
             let is_repeated =
                 matches!(&call, Kind::PutNamespace(requested) if requested == before && released.is_none());
             if (is_repeated || matches!(call, Kind::DeleteNamespace(_))) && after.state() != NamespaceState::Registered

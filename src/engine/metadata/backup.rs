@@ -1,11 +1,15 @@
 //! Decides changes to the backup settings, and records the coordinator's progress (`src/backup/coordinator`).
 //!
+//! The meta group's leader calls `change` (`decide.rs`). A *target* is a backup's destination with its encryption key,
+//! and a *run* is one requested backup. A base is uploaded in *chunks*. A *gap* is a period without restore points.
+//! Takeover records are stored among the backups, so a cluster keeps looking for them at its *former targets* too.
+//!
 //! # Contract
 //! The progress describes what has been stored at one destination, so it is discarded when the destination changes.
 //! Saving it is a compare-and-set: the save fails if the revision has changed since the coordinator read it.
 //!
 //! When the encryption key changes, later log entries are stored under the new key, and the coordinator takes a new
-//! full backup (a *base*).
+//! base.
 
 use std::collections::BTreeMap;
 
@@ -27,9 +31,11 @@ use crate::put_row::PutRow;
 const DAY: UnixNanos = 24 * 3_600 * 1_000_000_000;
 /// The most replaced keys that the status reports.
 const RETIRED_KEYS_MAX: usize = 32;
-/// The most takeovers of each kind that are remembered: found, undone and unwritten.
+/// The most takeover records in each of three lists: those that a node has found, those that an operator has undone,
+/// and those that are not stored at their target yet.
 pub const TAKEOVERS_MAX: usize = 64;
-/// Every node lists each former target every few seconds.
+/// The most former targets that are remembered. Every node lists each of them every few seconds, to look for a takeover
+/// record.
 const FORMER_TARGETS_MAX: usize = 8;
 
 /// Returns the metadata call that makes a change.
@@ -37,7 +43,7 @@ pub fn call(kind: change::Kind) -> meta_call::Kind {
     meta_call::Kind::Backup(Box::new(Change { kind: Some(kind) }))
 }
 
-/// Returns whether restore points are taken between runs.
+/// Returns whether the backup is continuous, meaning that restore points are also taken between backup runs.
 pub fn is_continuous(state: &State) -> bool {
     state.schedule.is_some_and(|schedule| schedule.continuous)
 }
@@ -66,7 +72,8 @@ pub fn dropped_target_warning(state: &State, uri: &str) -> Option<String> {
 /// Returns the age in nanoseconds at which a base is replaced, or `None` if there is no schedule.
 pub fn full_interval(state: &State) -> Option<i64> {
     let schedule = state.schedule?;
-    // A base holds deleted data, which must not outlive the retention by much.
+    // A base contains data that has been deleted since, which must not outlive the backup's retention by much. So by
+    // default, a base is replaced after the retention period, or after a week if that is shorter.
     let default = schedule
         .keep
         .map_or(i64::MAX, |keep| duration_nanos(Some(&keep)))
@@ -114,7 +121,7 @@ pub fn restorable_periods(progress: &Progress, stored_until: Option<UnixNanos>) 
 
 /// Returns whether any stored restore point may need `key`.
 pub fn is_key_needed(progress: &Progress, key: &RetiredKey) -> bool {
-    // The store has the times of points in whole milliseconds.
+    // The object store has the times of points in whole milliseconds, so compare at that precision.
     let millis = |time| nanos(&time) / 1_000_000;
     key.needed_before
         .zip(progress.oldest)
@@ -237,7 +244,7 @@ pub(super) fn change(
     if let Some(ended) = upload_of(before).filter(|old| upload_of(&state).is_none_or(|new| new.id != old.id)) {
         delete_chunks(rows, ended);
     }
-    // After the deletions, because a new upload uses the same keys.
+    // Write the chunks' rows after the deletions, because a new upload uses the same row keys.
     for numbered in chunks {
         let key = Key::BackupChunk {
             group: numbered.group_id,
@@ -268,7 +275,8 @@ fn update_former_targets(state: &mut State, before: &State) {
 fn set_target(state: &mut State, target: Target) -> Result<(), Rejection> {
     match &state.target {
         Some(current) if *current == target => return Ok(()),
-        // A lost flag must not turn encryption off unnoticed.
+        // If the nodes were restarted without `--backup-key-file` by mistake, that must not silently turn encryption
+        // off.
         Some(current) if !current.key_id.is_empty() && target.key_id.is_empty() => {
             return Err(reply::failed_precondition(
                 "backups are encrypted, but the nodes have no key; restart them with --backup-key-file, or first run \
@@ -296,7 +304,7 @@ fn set_target(state: &mut State, target: Target) -> Result<(), Rejection> {
 }
 
 fn retire_key(progress: &mut Progress, old: &str, new: &str) {
-    // The chunks that are stored so far need the old key.
+    // The chunks that were uploaded so far are encrypted with the old key, so the unfinished base starts over.
     progress.upload = None;
     if progress.base.is_none() {
         progress.shipped.clear();

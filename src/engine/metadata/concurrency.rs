@@ -1,4 +1,8 @@
 //! The concurrency limits of task queues, as stored in the metadata. `matching::limiter` describes their enforcement.
+//!
+//! A limit applies to an activity queue as a whole, or to each of its fairness keys. A namespace's workflow limits are
+//! stored in the same way, as the limit of its start queue. The meta group's leader calls `change` (`decide.rs`), and
+//! brokers read the result through [`ConcurrencyLimits`].
 
 mod workflows;
 
@@ -137,6 +141,7 @@ pub(super) fn change(
         let text = format!("at most {KEY_LIMITS_MAX} fairness keys of a task queue can have a limit of their own");
         return Err(reply::invalid_argument(text));
     }
+    // The version is also the time of the change, which `for_api` reports.
     limit.version = now.unsigned_abs().max(limit.version + 1);
     if known.is_none() {
         check_new(view, &queue.namespace_id)?;
@@ -234,6 +239,7 @@ fn changed(mut limit: ConcurrencyLimit, change: ChangeConcurrencyLimit) -> Concu
 /// Checks that another task queue of the namespace may have a limit.
 fn check_new(view: &MetaView, namespace_id: &str) -> Result<(), Rejection> {
     let limits = view.concurrency_limits();
+    // Deleted namespaces of the same name count too, so that deleting a namespace does not renew its quota.
     let own = view
         .namesakes(namespace_id)
         .flat_map(|id| limits.of_namespace(id))
@@ -247,7 +253,7 @@ fn check_new(view: &MetaView, namespace_id: &str) -> Result<(), Rejection> {
     };
     Err(reply::plain(
         code::RESOURCE_EXHAUSTED,
-        format!("the {scope} already has {max} task queues with a concurrency limit"),
+        format!("the {scope} already has {max} task queues with a concurrency limit; remove an unused limit first"),
     ))
 }
 

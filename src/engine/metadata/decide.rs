@@ -1,4 +1,5 @@
-//! Turns a metadata change into the rows to write. Pure: it reads only the view that the change will be applied to.
+//! Turns a metadata change into the rows to write. The meta group's leader calls [`decide`] for one change at a time
+//! (`service.rs`). It is pure: it reads only the view that the change will be applied to.
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::Phase;
@@ -117,8 +118,8 @@ pub fn decide(view: &MetaView, call: meta_call::Kind, now: UnixNanos) -> Result<
     Ok((rows, reply))
 }
 
-/// Updates a queue's configuration and returns the result. An empty configuration is deleted. The concurrency limit
-/// is stored apart, with the limits of fairness keys.
+/// Updates a queue's configuration and returns the result. An empty configuration is deleted. The concurrency limit is
+/// stored in a separate row, together with the limits of fairness keys.
 fn update_queue_config(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -195,7 +196,8 @@ fn update_queue_config(
     })
 }
 
-/// Writes the initial metadata. All first members request this, and only the first request has an effect.
+/// Writes the initial metadata. All of a new cluster's first members request this, and only the first request has an
+/// effect.
 fn initialize(rows: &mut BatchBuilder, founding: record::Founding) -> Result<record::Cluster, Rejection> {
     let cluster = founding.cluster.required("Founding.cluster")?;
     put_cluster(rows, &cluster, &founding.members, &founding.shards);
@@ -249,7 +251,7 @@ pub(super) fn put_namespace(
             if view.namespace_count() >= NAMESPACES_MAX {
                 return Err(reply::plain(
                     reply::code::RESOURCE_EXHAUSTED,
-                    format!("the cluster has reached its limit of {NAMESPACES_MAX} namespaces"),
+                    format!("the cluster has reached its limit of {NAMESPACES_MAX} namespaces; delete unused ones"),
                 ));
             }
             return Ok(create_namespace(rows, namespace));
@@ -301,7 +303,10 @@ fn rename_namespace(
 ) -> Result<record::Namespace, Rejection> {
     let namespace = known_namespace(view, &rename.id)?;
     if namespace.state() != NamespaceState::Deleted {
-        return Err(reply::failed_precondition("the namespace was undeleted concurrently"));
+        return Err(reply::failed_precondition(
+            "the namespace was undeleted concurrently by another request, so it is not deleted; repeat the deletion \
+             if you still want it",
+        ));
     }
     put_named(view, rows, namespace, rename.new_name)
 }
@@ -374,7 +379,8 @@ pub(super) fn put_named(
 }
 
 /// Removes the record of a deleted namespace whose data is gone. Idempotent. If the namespace has very many worker
-/// deployments, a call removes only some of them, and keeps the record. An aborted migration's record is kept too.
+/// deployments, a call removes only some of them, and keeps the record. The call also cleans up after an aborted
+/// migration, whose namespace keeps its record so that its calls are still forwarded to Temporal.
 fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str, now: UnixNanos) -> Result<(), Rejection> {
     let Some(known) = view.namespace_by_id(id) else {
         return Ok(());
@@ -414,6 +420,7 @@ fn remove_namespace(view: &MetaView, rows: &mut BatchBuilder, id: &str, now: Uni
     Ok(())
 }
 
+/// Adds a joining node as a member, with the next node id. A retry with the same request key returns the same member.
 fn allocate_node(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -423,7 +430,7 @@ fn allocate_node(
     let mut member = request
         .member
         .ok_or_else(|| reply::invalid_argument("the join request has no member record"))?;
-    // Check a retry too, because it may come from another binary.
+    // Check before looking for an earlier request, because a retry may come from a different binary.
     feature_level::check_join(view, &member)?;
     peer_credentials::check_join(view, &request.token_id, now)?;
     if let Some(member) = view
@@ -447,7 +454,7 @@ fn allocate_node(
     if view.present_members().count() >= MEMBERS_MAX {
         return Err(reply::plain(
             reply::code::RESOURCE_EXHAUSTED,
-            format!("the cluster has reached its limit of {MEMBERS_MAX} members"),
+            format!("the cluster has reached its limit of {MEMBERS_MAX} members; remove a node first"),
         ));
     }
     let mut cluster = view.cluster.clone();
@@ -514,7 +521,10 @@ fn set_member_state(
         if request.only_if_leaving && member.state() != State::Leaving {
             return Err(reply::plain(
                 reply::code::ABORTED,
-                format!("node {} is no longer leaving", member.node_id),
+                format!(
+                    "node {} is no longer leaving, so its state was not changed",
+                    member.node_id
+                ),
             ));
         }
         check_concurrent_changes(view, &member, &request.relies_on)?;
@@ -564,7 +574,7 @@ fn update_member(
     member.feature_level_min = report.feature_level_min;
     member.feature_level_max = report.feature_level_max;
     member.locality = report.locality;
-    // During a rotation, the registered keys decide who receives the new CA.
+    // During a CA rotation, the registered keys decide who receives the new CA, so they must not change.
     if peer_credentials::active_rotation(view).is_none() {
         member.peer_key = report.peer_key;
     }

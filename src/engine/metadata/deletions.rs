@@ -1,5 +1,7 @@
 //! Notifies long polls when their namespace is deleted, or its migration reaches another phase.
 //!
+//! Admission (`src/api/frontend/admission.rs`) waits here while a long poll runs.
+//!
 //! # Contract
 //! Only these two changes wake the long polls. Other metadata changes do not, because a node may hold
 //! hundreds of thousands of long polls.

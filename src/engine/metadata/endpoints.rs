@@ -1,5 +1,7 @@
 //! Nexus endpoints: cluster-wide names, each of which targets a namespace's task queue or a URL.
 //!
+//! The meta group's leader calls the functions that write rows (`decide.rs`). The others read a node's view.
+//!
 //! # Contract
 //! An endpoint is stored as the API's message, except that its target namespace is stored by id, because namespaces are
 //! renamed when they are deleted. [`to_api`] converts it to the form that clients see.
@@ -36,7 +38,7 @@ pub fn create(
         return Err(name_taken("creating", &spec.name));
     }
     if view.endpoints().len() >= ENDPOINTS_MAX {
-        let text = format!("the cluster has reached its limit of {ENDPOINTS_MAX} Nexus endpoints");
+        let text = format!("the cluster has reached its limit of {ENDPOINTS_MAX} Nexus endpoints; delete unused ones");
         return Err(reply::plain(reply::code::RESOURCE_EXHAUSTED, text));
     }
     let endpoint = Endpoint {
@@ -104,7 +106,9 @@ pub fn delete(view: &MetaView, rows: &mut BatchBuilder, id: &str) -> Result<(), 
 /// The endpoint does not exist.
 pub(super) fn set_callers(view: &MetaView, rows: &mut BatchBuilder, set: &SetEndpointCallers) -> Result<(), Rejection> {
     if !view.endpoints().contains_key(&set.endpoint_id) {
-        return Err(reply::not_found("the Nexus endpoint was deleted"));
+        return Err(reply::not_found(
+            "cannot set the callers: the Nexus endpoint was deleted",
+        ));
     }
     let row = Key::EndpointCallers {
         endpoint: Id::new(&set.endpoint_id),

@@ -1,5 +1,7 @@
 //! The rules for raising the cluster's feature level, and for accepting a node at that level.
 //!
+//! The meta group's leader applies them (`decide.rs`) when an operator finalizes an upgrade, and when a node joins.
+//!
 //! # Contract
 //! A member's record lists the levels that it supports, but the member may have been rolled back to an older binary
 //! since it reported them. So the level is raised only after every member has *locked* its data directory, which makes

@@ -1,5 +1,9 @@
 //! What a node remembers of the calls that it forwards to Temporal during a migration.
 //!
+//! The migration proxy on each node records its calls here, and the migration's job asks every node about them. A
+//! *fingerprint* is a hash that matches an event or a poller in Temporal with the call that caused it
+//! (`src/migrate/job/fingerprint.rs`). The cutover *seals* the namespace by making shards refuse further markers.
+//!
 //! # Contract
 //! This state is in memory only, and safety does not depend on it. A cutover uses it for two things:
 //! - to wait for forwarded calls that are still in flight, because they could not write their dirty markers once the
@@ -16,19 +20,22 @@ use tokio::time::Instant;
 
 use super::Meta;
 
-/// The fingerprints in each generation. They take about 2 MiB.
+/// The most fingerprints in one generation, which take about 2 MiB. When the newer of two generations is full, the
+/// older one is dropped.
 const WRITERS_MAX: usize = 100_000;
 
-/// The number of calls in flight, by namespace id and by whether they are polls. No count is 0.
+/// The number of calls in flight, by namespace id and by whether they are polls. An entry is removed when its count
+/// reaches 0.
 type Counts = BTreeMap<(String, bool), usize>;
 
 /// A node's forwarded calls. Clones share them.
 #[derive(Debug, Clone)]
 pub struct Forwarded {
     in_flight: watch::Sender<Counts>,
-    /// The newer generation comes first.
+    /// The fingerprints of writes. The newer generation comes first.
     writers: Arc<Mutex<[Generation; 2]>>,
-    /// The same for polls. They are kept apart, because they must be remembered for minutes however many writes pass.
+    /// The fingerprints of polls. They are kept apart, because they must be remembered for minutes however many writes
+    /// pass.
     pollers: Arc<Mutex<[Generation; 2]>>,
 }
 
@@ -56,7 +63,8 @@ impl Forwarded {
         }
     }
 
-    /// Counts a write or a poll. Call this before reading the phase that allows forwarding it.
+    /// Counts a write or a poll. Call this before reading the migration phase that allows forwarding the call, so that
+    /// a cutover cannot miss the call.
     pub fn begin(&self, namespace_id: &str, is_poll: bool) -> ForwardedCall {
         let key = (namespace_id.to_owned(), is_poll);
         self.in_flight

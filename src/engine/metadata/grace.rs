@@ -1,6 +1,9 @@
 //! Starts grace periods, which delay the destructive effects of a metadata change. They give workers time to reconnect,
 //! and operators time to undo a mistake.
 //!
+//! A namespace is *frozen* while it is held, or is deleted in a way that can be undone: its timers, outbound calls and
+//! retention stop. It *thaws* when that ends.
+//!
 //! # Contract
 //! | Change | During the grace period |
 //! | --- | --- |
@@ -27,8 +30,9 @@ use super::hold::HoldKind;
 use super::{MetaView, retention};
 use crate::put_row::PutRow;
 
-/// How far a wake in a frozen namespace postpones its timeouts, in nanoseconds. Only a soft start causes such a wake.
-/// The shard drops the next one, so any positive value would do.
+/// How far a wake in a frozen namespace postpones its timeouts, in nanoseconds. A *wake* is the step that handles an
+/// entity's deadline, and only a soft start causes one in a frozen namespace. The shard drops the following wake, so
+/// any positive value would do.
 const FROZEN_POSTPONEMENT: i64 = 1_000 * NANOS_PER_MS;
 
 /// Returns the time before which no timeout of a namespace fires, if that is after `now`.
@@ -83,7 +87,7 @@ pub(super) fn begin(
         let settings = config.for_namespace(&namespace.name).grace;
         match view.namespace_by_id(&namespace.id) {
             Some(known) => begin_in(&known.record, namespace, settings, now),
-            // A restored or imported record may come with the periods of another cluster.
+            // A restored or imported record may come with the grace periods of another cluster, so clear them.
             None => {
                 namespace.timeouts_postponed_until = None;
                 namespace.stopped = None;
@@ -142,8 +146,8 @@ fn can_be_undeleted(namespace: &Namespace) -> bool {
     namespace.state() == NamespaceState::SoftDeleted || namespace.former.is_some()
 }
 
-/// Returns how long a cutover from Temporal has made writes wait. Workers stay connected during it, so they need only
-/// that time back.
+/// Returns how long a cutover from Temporal has made writes wait. Workers stay connected during it, so timeouts need to
+/// be postponed only by that time.
 fn cutover_pause_ms(namespace: &Namespace, now: UnixNanos) -> Option<i64> {
     let migration = namespace
         .migration

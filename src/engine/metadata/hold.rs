@@ -1,6 +1,8 @@
 //! Decides the changes that begin and end a *hold*, during which a cluster runs no workflows. Also ends the isolation
 //! of a clone, which at first may not call other systems.
 //!
+//! The meta group's leader calls it (`decide.rs`).
+//!
 //! # Contract
 //! A hold can begin at any time, so a node with stale metadata may not know about it. The hold takes effect once every
 //! shard has been fenced (`shard::freshness`). From then on the shards enforce it, even if a frontend is out of date.
@@ -96,7 +98,8 @@ pub(super) fn check_writable(view: &MetaView, call: &Kind) -> Result<(), Rejecti
         && let Some(hold) = view.hold()
         && hold >= HoldKind::ReadOnly
     {
-        // These calls come from operators, whose tools would retry `UNAVAILABLE` without showing the message.
+        // These calls come from operators, whose tools would retry `UNAVAILABLE` without showing the message. So return
+        // `FAILED_PRECONDITION` instead.
         return Err(reply::failed_precondition(hold.rejection().message));
     }
     Ok(())

@@ -1,4 +1,6 @@
 //! Records the progress of the job `indexing`, which builds new visibility indexes for existing runs after an upgrade.
+//!
+//! The job builds them slot by slot, and reports to the meta group's leader, which calls this module (`decide.rs`).
 
 use bristlecone_proto::node::IndexProgress;
 use bristlecone_proto::record::Cluster;

@@ -1,5 +1,7 @@
 //! Runs the background jobs of the meta group's leader, and records their outcomes.
 //!
+//! Each job implements [`LeaderJob`], and the node passes it to [`Jobs::run`]. A *pass* is one round of a job's work.
+//!
 //! # Contract
 //! A job runs while this node leads the meta group. Its future is dropped as soon as the leader or the term changes, or
 //! a hold begins that [pauses it](Job::runs_while_held). So a job must be safe to cancel at every `await`, and keep its
@@ -42,7 +44,7 @@ pub enum Job {
     NamespaceDeletion,
     /// Counts the runs that were already open when a workflow limit was set.
     WorkflowLimits,
-    /// Propagates routing changes, and detects that versions have drained.
+    /// Propagates the routing changes of worker deployments, and detects that their versions have drained.
     WorkerDeployments,
     /// Copies namespaces from Temporal.
     Migrations,
@@ -144,7 +146,7 @@ impl Job {
     /// Returns the pauses after failed passes.
     pub const fn retry_policy(self) -> RetryPolicy {
         let (first_ms, max_ms) = match self {
-            // A lost replica may be waiting for its replacement.
+            // Retry soon, because a lost replica may be waiting for its replacement.
             Self::Placement => (50, 500),
             Self::Backup | Self::Migrations | Self::Exports => (500, 500),
             Self::NamespaceDeletion | Self::WorkflowLimits | Self::Indexing => (500, 2_000),

@@ -1,8 +1,10 @@
 //! Where members run, according to the `region` and `zone` labels of `--locality`.
+//!
+//! Placement uses these to spread replicas.
 
 use bristlecone_proto::record::Member;
 
-/// Returns a member's region. Members without the label share the empty one.
+/// Returns a member's region. Members without the label share the region with the empty name.
 pub fn region(member: &Member) -> &str {
     label(member, "region")
 }

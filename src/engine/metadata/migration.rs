@@ -1,5 +1,9 @@
 //! The rules for a namespace's migration from or to Temporal; see `docs/internals/migration.md`.
 //!
+//! The meta group's leader applies them (`decide.rs`) to the changes that operators and the migration jobs request. An
+//! *import* copies a namespace from Temporal. The same record also holds a namespace while it is restored from a
+//! backup. `proto/bristlecone/migration.proto` describes each phase.
+//!
 //! # Contract
 //! The migration's phase determines which side owns the namespace, so a single Raft entry transfers the ownership. Each
 //! change from a background job carries the number of its attempt, and fails with `ABORTED` if that attempt has ended.
@@ -193,6 +197,7 @@ fn begin(view: &MetaView, rows: &mut BatchBuilder, request: Begin, now: UnixNano
 
     let Some(known) = view.namespace_by_id(&source.id) else {
         source.migration = Some(first_attempt(view, None, wanted, Phase::Copying, now)?);
+        // Version 0 creates a namespace.
         source.version = 0;
         if request.replaces.is_empty() {
             return put_namespace(view, rows, source);
@@ -220,7 +225,8 @@ fn begin(view: &MetaView, rows: &mut BatchBuilder, request: Begin, now: UnixNano
             migration.options = wanted.options;
         }
         Some(migration) if matches!(migration.phase(), Phase::Forwarding | Phase::Suspended) => {
-            // The cluster that was backed up may have been lost during a cutover.
+            // The cluster that was backed up may have been lost during a cutover, so assume that it left schedules
+            // paused in Temporal.
             migration.has_paused_schedules |= migration.phase() == Phase::Suspended;
             namespace.migration = Some(first_attempt(view, Some(&*migration), wanted, Phase::Copying, now)?);
             copy_settings(&mut namespace, source);
@@ -331,7 +337,8 @@ fn first_attempt(
     }))
 }
 
-/// Deletes a held namespace, and frees its name. No fence is needed, since shards accept no write to it.
+/// Deletes a held namespace, and frees its name. Unlike an ordinary deletion, this need not wait until every shard
+/// knows of it, because shards already accept no write to the namespace.
 fn stop_forwarding(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -429,7 +436,7 @@ fn request_cutover(migration: &mut Migration, wanted: Cutover, now: UnixNanos) -
     Ok(())
 }
 
-/// Begins a cutover that copies nothing more, because Temporal is lost.
+/// Begins a cutover without a final copy, because the Temporal cluster is lost.
 fn seal_without_temporal(migration: &mut Migration, wanted: Cutover, now: UnixNanos) -> Result<(), Rejection> {
     let is_failing = migration
         .progress
@@ -442,7 +449,7 @@ fn seal_without_temporal(migration: &mut Migration, wanted: Cutover, now: UnixNa
                 "cannot cut over without Temporal while Temporal responds; run a normal cutover, which loses nothing",
             ));
         }
-        // A backup of an aborted migration has no progress, and at most a part of the copy.
+        // A backup of an aborted migration has no progress, and at most a part of the copy, so it cannot be cut over.
         Phase::Copying | Phase::Suspended if migration.progress.is_some() => {}
         _ => return Err(wrong_phase(migration, "cut over")),
     }
@@ -477,7 +484,8 @@ fn abort(migration: &mut Migration, now: UnixNanos) -> Result<(), Rejection> {
         }
         Phase::Discarding | Phase::Forwarding | Phase::ExportUndoing | Phase::ExportStopped => {}
         Phase::Watching | Phase::Completed => {
-            let message = "too late: the cutover is complete; `bristlecone migrate export` moves the namespace back";
+            let message =
+                "too late to abort: the cutover is complete; `bristlecone migrate export` moves the namespace back";
             return Err(reply::failed_precondition(message));
         }
         _ => return Err(wrong_phase(migration, "aborted")),
@@ -518,7 +526,7 @@ fn advance(migration: &mut Migration, attempt: u64, step: Advance, now: UnixNano
         Phase::Copying if !step.failure.is_empty() => end_cutover(migration, step.failure, now),
         Phase::Watching => {
             migration.takeover_time = now;
-            // Temporal's schedules stay paused permanently.
+            // This cluster now runs the schedules, so those in Temporal must never be resumed.
             migration.has_paused_schedules = false;
             // Discard the earlier problems, so that new ones stand out: from now on, a write that goes directly to
             // Temporal is missing from this cluster.
@@ -551,7 +559,7 @@ fn enter(migration: &mut Migration, phase: Phase, now: UnixNanos) {
         && asked.finished.is_none()
     {
         asked.finished = Some(timestamp(now));
-        asked.failure = "the copying has ended".into();
+        asked.failure = "the copying has ended before the verification could finish".into();
     }
 }
 

@@ -1,6 +1,10 @@
 //! Cluster metadata: members, the shard map, namespaces, Nexus endpoints and task queue configurations. It is
 //! replicated by a dedicated Raft group, the meta group.
 //!
+//! Other code reads the metadata through a [`MetaView`], which is an immutable snapshot of this node's replica. It
+//! changes the metadata through [`Meta::call`], which sends the change to the meta group's leader. There, `decide.rs`
+//! turns the change into rows.
+//!
 //! # Contract
 //! Every node holds a replica (up to five are voters, the rest learners), so routing needs no remote lookup. A change
 //! is acknowledged when every live member has applied it, or two seconds after it commits.

@@ -1,4 +1,4 @@
-//! The namespaces of a view, indexed by id and by name.
+//! The namespaces of a *view*, which is an immutable snapshot of the metadata (`view.rs`), indexed by id and by name.
 //!
 //! # Contract
 //! Successive views share the same set of namespaces until a namespace changes. The indexes are divided into buckets by
@@ -22,9 +22,9 @@ pub(super) struct Namespaces {
     sorted: Arc<OnceLock<Vec<Arc<NamespaceEntry>>>>,
     /// The ids of the namespaces that `DeleteNamespace` has deleted, by their original name.
     deleted: Arc<BTreeMap<String, BTreeSet<String>>>,
-    /// Replaced only when its content changes.
+    /// The set is replaced only when its content changes.
     pub frozen: FrozenNamespaces,
-    /// The ids of those whose calls a migration forwards, queues or refuses, or may soon.
+    /// The ids of the namespaces whose calls a migration forwards, queues or refuses, or may soon do so.
     pub moving: BTreeSet<String>,
 }
 

@@ -1,5 +1,10 @@
 //! Decides changes to join tokens, and records the progress of a CA rotation. Pure.
 //!
+//! The meta group's leader calls it (`decide.rs`). An *initial* token never expires, whereas the tokens that operators
+//! create later are *expiring*. In a rotation, every member passes through the stages `Pinned` (it accepts the old CA
+//! only for the members' registered keys), `Trusted` (it has the new CA), `Switched` (it uses the new CA) and
+//! `Complete`.
+//!
 //! # Contract
 //! The metadata never holds a CA's private key, only the stage of the rotation that each member has reached. The
 //! members carry out the rotation (`node/peer_tls/rotation.rs`). Their reports may be lost, repeated or delayed.
@@ -22,7 +27,7 @@ use bristlecone_transport::tls::token::{self, TOKENS_MAX};
 use super::view::MetaView;
 use crate::put_row::PutRow;
 
-/// Most expiring tokens. A member also holds its initial token.
+/// Most expiring tokens. It is one less than a member can hold, because a member also holds its initial token.
 const EXPIRING_TOKENS_MAX: usize = TOKENS_MAX - 1;
 /// Most revoked initial tokens that are remembered. Beyond that, the oldest is forgotten.
 const REVOKED_TOKENS_MAX: usize = 4_096;
@@ -73,7 +78,7 @@ pub(super) fn change(
         .retain(|_, token| !token::has_expired(token, timestamp(now).seconds));
     match change
         .kind
-        .ok_or_else(|| reply::invalid_argument("the change of peer credentials is empty"))?
+        .ok_or_else(|| reply::invalid_argument("the request to change peer credentials names no change"))?
     {
         peer_credentials_change::Kind::CreateToken(token) => create_token(view, &mut credentials, token, now)?,
         peer_credentials_change::Kind::RevokeToken(id) => revoke_token(&mut credentials, id),
@@ -117,8 +122,8 @@ fn create_token(
     token: JoinToken,
     now: UnixNanos,
 ) -> Result<(), Rejection> {
-    // Until all members are pinned, a removed node could pose as a member and create a token for itself.
-    // A token with a nonce must also be derived from the new CA.
+    // Until all members are pinned, a removed node could pose as a member and create a token for itself. A token with a
+    // nonce is derived from the CA's secret, so it must wait until all members have switched to the new CA.
     let stage = if token.nonce.is_empty() {
         Stage::Pinned
     } else {
@@ -186,7 +191,8 @@ fn record_report(view: &MetaView, credentials: &mut PeerCredentials, report: Rot
         return;
     }
     if report.stage() > Stage::Pinned && report.authority_id != rotation.authority_id {
-        // The first proposal wins. If all members that held it were removed, its key is lost, and the next one wins.
+        // This member proposes a new CA, and the first proposal wins. If all members that held that CA were removed,
+        // its key is lost, and the next proposal wins.
         if holders(&rotation).next().is_some() || report.seen_authority_id != rotation.authority_id {
             return;
         }

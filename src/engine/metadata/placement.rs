@@ -1,6 +1,10 @@
 //! Decides where replicas and leaders belong, and which shards split. A pure function of the metadata and of what the
 //! nodes report.
 //!
+//! The placement job (`src/node/reconciler/moves.rs`) calls [`changes`] for each *round*. A member is *silent* while it
+//! does not respond. A shard's *preferred leader* is the voter that should lead it. In a `Move`, the node id 0 means
+//! that there is no source, or no target.
+//!
 //! # Contract
 //! A shard's record holds its actual voters and at most one *move*, which adds a voter, drops one, or swaps one for
 //! another. The shard's leader carries the move out (`src/node/reconciler/membership.rs`), and the next one is planned
@@ -73,7 +77,7 @@ pub struct Observed {
     pub shards: BTreeMap<u64, ObservedShard>,
     /// The time since a member last joined, changed its state, fell silent or came back.
     pub stable_for: Duration,
-    /// The time since the unfinished base of a backup last made progress.
+    /// The time since a backup's unfinished *base* (its copy of all rows) last made progress.
     pub base_idle_for: Duration,
 }
 
@@ -86,7 +90,8 @@ pub struct ObservedNode {
     pub disk_bytes: u64,
     /// The free space on its disk.
     pub free_bytes: u64,
-    /// The part of that space which it needs for its ballast, flushes and compactions.
+    /// The part of that space which it needs for flushes, compactions and its *ballast*, a file that reserves space for
+    /// emergencies.
     pub working_bytes: u64,
     /// Whether it is a development server.
     pub is_development: bool,
@@ -99,7 +104,8 @@ pub struct ObservedShard {
     pub leader: u64,
     /// The voters, according to the leader.
     pub voters: BTreeSet<u64>,
-    /// The leader's generation. It is ahead of the map's while a split is applied but not published.
+    /// The shard's generation according to its leader. Each split increments it, so it is ahead of the shard map's
+    /// generation while a split is applied but not yet in the map.
     pub generation: u64,
     /// The nodes that store a replica, including any that the group has dropped.
     pub holders: BTreeSet<u64>,
@@ -111,11 +117,11 @@ pub struct ObservedShard {
     pub unreachable: BTreeSet<u64>,
     /// Whether its move makes no progress.
     pub is_stuck: bool,
-    /// Whether its split is overdue, or its replicas are in dispute or short of disk space.
+    /// Whether its split is overdue, or its replicas differ from each other or are short of disk space.
     pub cannot_split: bool,
     /// The estimated size of one replica.
     pub data_bytes: u64,
-    /// For how long that has been above [`SHARD_BYTES_MAX`].
+    /// For how long `data_bytes` has been above [`SHARD_BYTES_MAX`].
     pub oversized_for: Duration,
     /// The share of the last minute or so that its actor spent deciding, from 0 to 1.
     pub load: f32,
@@ -130,7 +136,7 @@ pub struct Changes {
     pub shards: Vec<Shard>,
     /// Why those records start a move, by group id.
     pub started: BTreeMap<u64, &'static str>,
-    /// Why they abandon one.
+    /// Why those records abandon a move, by group id.
     pub abandoned: BTreeMap<u64, &'static str>,
     /// The shards to split, with the reasons.
     pub splits: Vec<(Shard, &'static str)>,
@@ -160,7 +166,7 @@ pub fn changes(view: &MetaView, observed: &Observed) -> Changes {
     let sizing = sizing::plan(&plan, &mut shards);
     let balances = !plan.is_frozen && !sizing.holds_balancing;
     if balances {
-        // Moving a follower costs no change of leader.
+        // Move followers first, because that needs no change of leader.
         plan.start_moves(&mut shards, |plan, shard, actual| {
             plan.improving_move(shard, actual, false)
         });
@@ -172,7 +178,8 @@ pub fn changes(view: &MetaView, observed: &Observed) -> Changes {
     if balances {
         leaders::balance(&plan, &mut shards);
     }
-    // A shard that this round splits is only marked as splitting.
+    // Leave out the shards that this round splits. Their records were only marked as splitting, and they are returned
+    // in `splits`.
     let is_changed = |shard: &Shard| {
         view.shard(shard.group_id)
             .is_some_and(|known| known.current_split == shard.current_split && **known != *shard)
@@ -219,7 +226,8 @@ pub(super) fn put(view: &MetaView, rows: &mut BatchBuilder, mut shard: Shard) ->
     let known = view
         .shard(group)
         .ok_or_else(|| reply::not_found(format!("there is no shard {group}")))?;
-    // A node that began to leave after the move was planned may already count as empty, and be about to be removed.
+    // A node that began to leave after the move was planned may already count as empty, and be about to be removed. So
+    // refuse a move to such a node.
     let is_refused = |node: &u64| !is_assigned(known, *node) && !view.keeps_replicas(*node);
     if known.version != shard.version
         || shard

@@ -24,8 +24,8 @@ pub type Periods = BTreeMap<String, i64>;
 const SECOND: i64 = 1_000_000_000;
 const HOUR: i64 = 3_600 * SECOND;
 
-/// Returns whether retention has been stopped for so many nanoseconds that it must not continue unannounced: for an
-/// hour, or for half of the shortest of `periods`.
+/// Returns whether retention has been stopped for so long that resuming it needs a grace period. That is the case if
+/// `length`, in nanoseconds, exceeds an hour or half of the shortest of `periods`.
 pub fn is_long_stop(length: i64, periods: &Periods) -> bool {
     periods.values().any(|period| length > HOUR.min(period / 2))
 }
@@ -33,6 +33,7 @@ pub fn is_long_stop(length: i64, periods: &Periods) -> bool {
 /// Lengthens the retentions in the grace period by at least `nanos`, after an undeletion.
 pub(super) fn keep_longer(namespace: &mut Namespace, nanos: i64) {
     let unit = if nanos > HOUR { HOUR } else { SECOND };
+    // Round up to whole hours, or to whole seconds if it is at most an hour.
     let extra = (nanos / unit + 1).saturating_mul(unit);
     let periods = configured(namespace);
     let default = duration_nanos(namespace.retention.as_ref());
@@ -54,8 +55,8 @@ pub fn configured(namespace: &Namespace) -> Periods {
         .into()
 }
 
-/// Updates `after.retention_grace` for the change from `before`, except for its end. Returns whether the change
-/// shortens a retention or turns archival off.
+/// Updates `after.retention_grace` for the change from `before`, except for the time at which the grace period ends.
+/// Returns whether the change shortens a retention or turns archival off.
 pub fn follow_change(before: &Namespace, after: &mut Namespace) -> bool {
     let mut grace = after.retention_grace.take().unwrap_or_default();
     let periods = configured(after);

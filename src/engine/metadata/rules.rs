@@ -1,8 +1,12 @@
 //! A namespace's workflow rules: creating and deleting them, and compiling them for the state machine.
 //!
+//! These are the rules of Temporal's `CreateWorkflowRule`, which pause matching activities. The meta group's leader
+//! calls [`create`] and [`delete`] (`decide.rs`). Every node calls [`read`] when it decodes a namespace (`view.rs`).
+//!
 //! # Contract
-//! A rule is stored as given, even if it is invalid. An invalid rule never applies. Conditions use the visibility query
-//! language, except for `IN`, `NOT`, `IS` and functions. The function `field` lists the fields that they can refer to.
+//! A rule within the size limits is stored as given, even if its condition is invalid. An invalid rule never applies.
+//! Conditions use the visibility query language, except for `IN`, `NOT`, `IS` and functions. The function `field` lists
+//! the fields that they can refer to.
 
 use std::collections::BTreeMap;
 

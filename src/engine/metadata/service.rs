@@ -1,4 +1,7 @@
 //! Routes metadata changes to the meta group's leader, which decides them sequentially.
+//!
+//! Every node has a [`Meta`], through which its other components read and change the metadata, and a [`MetaActor`],
+//! which decides changes while the node leads the meta group. [`MetaObserver`] keeps the node's view current.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -74,7 +77,8 @@ impl MetaObserver {
         self.view.subscribe()
     }
 
-    /// Adds a takeover record to this and all later views, unless they have it. That holds this node.
+    /// Adds a takeover record to this and all later views, unless they have it. The record says that another cluster
+    /// has replaced this one, so it puts this node on hold.
     pub fn add_takeover(&self, takeover: Takeover) {
         self.view.send_if_modified(|view| {
             let is_new = !view.takeovers.contains(&takeover);
@@ -158,7 +162,9 @@ struct Change {
 /// Why a change did not return a reply.
 #[derive(Debug)]
 enum ChangeError {
+    /// No leader accepted the change, so it is safe to retry. This is also used if the leader's mailbox is full.
     NotLeader,
+    /// The change may or may not have been committed.
     Unknown,
     Rejected(Rejection),
 }
@@ -245,8 +251,9 @@ impl Meta {
         &self.lost_quorums
     }
 
-    /// Returns the log index that the view has reached. The replica's own applied index lags behind the view while it
-    /// applies several entries at once, and the view's index skips the entries that change no row.
+    /// Returns the log index that the view has reached. It is the higher of two indexes, because either can be behind:
+    /// the replica's applied index lags while it applies several entries at once, and the view's index skips the
+    /// entries that change no row.
     pub fn applied(&self) -> u64 {
         self.group.applied().max(self.view().index)
     }
@@ -289,7 +296,8 @@ impl Meta {
             };
             let barrier = async {
                 let _span = bristlecone_base::traces::child("metadata read barrier");
-                // A barrier that is in flight may have started before the change that the caller needs to see.
+                // A barrier that is in flight may have started before the change that the caller needs to see, so wait
+                // for one that begins after this call.
                 self.barriers.next(round).await;
             };
             // Box the barrier. It rarely runs, but would otherwise enlarge the future of every request.
@@ -353,10 +361,12 @@ impl Meta {
                 ..MetaReply::default()
             }),
             Err(ChangeError::NotLeader) => response::Kind::NotLeader(bristlecone_proto::node::NotLeader {
+                // 0 means that this node knows no leader.
                 node_id: self.group.leadership().borrow().leader.unwrap_or(0),
             }),
             Err(ChangeError::Unknown) => response::Kind::Failed(unavailable(
-                "the cluster metadata change was not confirmed, so the outcome is unknown",
+                "the cluster metadata change was not confirmed, so it may or may not have taken effect; check before \
+                 you repeat it",
             )),
         }
     }
@@ -558,7 +568,7 @@ impl MetaActor {
             None => return Ok((rows, reply)),
         };
         Err(reply::invalid_argument(format!(
-            "The change exceeds a storage limit ({problem})."
+            "The change exceeds a storage limit ({problem}), so it was not applied."
         )))
     }
 
@@ -574,6 +584,7 @@ impl MetaActor {
         let decision = Decision {
             number,
             time,
+            // 0 adds no requirement. Only a shard's decisions can depend on an index of the meta group.
             meta_index: 0,
             feature_level,
             mutations,

@@ -1,4 +1,7 @@
 //! Limits the size of the metadata, all of which every node keeps in memory.
+//!
+//! The meta group's leader checks each change here (`decide.rs`). A namespace's *share* is the part of a cluster-wide
+//! limit that it may use. Deleted namespaces of the same name count towards that share.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +31,7 @@ const ORDINARY_BYTES: usize = 4 << 10;
 pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -> Result<(), Rejection> {
     // How much a deleted namespace may grow, to cover its new version, state and name.
     const SLACK_BYTES: usize = 256;
-    // How much the length of an embedded message may grow.
+    // How much the protobuf length prefix of the embedded migration may grow.
     const LENGTH_BYTES: usize = 2;
     let (what, weight) = match changed {
         MetaReply {
@@ -39,7 +42,8 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -
                 .namespace_by_id(&namespace.id)
                 .map_or(0, |known| known.record.encoded_len());
             let is_deleted = matches!(namespace.state(), NamespaceState::Deleted | NamespaceState::SoftDeleted);
-            // A migration must be able to end. Its own record has limits.
+            // A migration must be able to finish even in a namespace at the limit, so the growth of the migration's
+            // record does not count. That record has limits of its own.
             let of_migration = |namespace: &Namespace| namespace.migration.as_ref().map_or(0, Message::encoded_len);
             let migration_before = view
                 .namespace_by_id(&namespace.id)
@@ -88,7 +92,7 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -
         .as_ref()
         .map(|namespace| namespace.id.as_str())
         .or(owner);
-    // A new namespace is not in the view yet.
+    // A new namespace is not in the view yet, so look up the deleted namespaces of that name directly.
     let deleted = changed
         .namespace
         .iter()
@@ -105,7 +109,7 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -
             0
         };
     }
-    // Endpoints belong to the operator, who has no share.
+    // Endpoints belong to no namespace, so only the cluster's limit applies to them.
     check_share(
         if owner.is_some() { own } else { 0 },
         total,
@@ -115,7 +119,7 @@ pub(super) fn check(view: &MetaView, changed: &MetaReply, owner: Option<&str>) -
 }
 
 /// Checks that a namespace may hold `own` of a resource, of which the cluster then uses `total`. It may hold seven
-/// eighths of what the others leave of `limit`, so it never takes the last part.
+/// eighths of what the others leave of `limit`, so some room always remains for other namespaces.
 ///
 /// # Errors
 /// `RESOURCE_EXHAUSTED`, which names the resource as `what`.

@@ -9,7 +9,7 @@ use bristlecone_storage::state::keys::{SLOTS, Slot};
 
 /// All slots that hold entities.
 pub const ALL: Range<Slot> = 0..SLOTS;
-/// The generation of a shard that has never been split.
+/// The generation of a shard that has never been split. Both halves of a split get the next generation.
 pub const FIRST_GENERATION: u64 = 1;
 
 /// Returns a shard's slots according to the shard map.

@@ -1,9 +1,11 @@
 //! The metadata's part of a shard split. It first records an *intent* to split. The shard's leader then carries out the
 //! split, and finally both halves are published in the shard map.
 //!
+//! The meta group's leader calls `begin` and `finish` (`decide.rs`).
+//!
 //! # Contract
-//! - An intent applies to one generation of a shard. It names the new shard (the *child*) and the child's first slot
-//!   (the *cut*). It is never canceled, so a leader may act on it even if its metadata is stale.
+//! - An intent applies to one generation of a shard. It names the child and the child's first slot (the *cut*). It is
+//!   never canceled, so a leader may act on it even if its metadata is stale.
 //! - Until the split is finished, a move may only replace a voter that is missing, full or not working, or take a
 //!   replica from a leaving node. Both halves continue such a move.
 //! - The split happens at an entry in the shard's own log (`shard::split`). Until the shard map is updated, the
@@ -36,7 +38,7 @@ pub fn cut_of(view: &MetaView, shard: &Shard) -> Result<u32, Rejection> {
         .sum();
 
     let reason = if shard.current_split.is_some() {
-        "it is being split already".to_string()
+        "it is already being split".to_string()
     } else if slots < 2 {
         "it has only one slot".to_string()
     } else if shards >= SHARDS_MAX {

@@ -1,5 +1,8 @@
 //! Decides the rotation of the key that signs tokens.
 //!
+//! These are the task tokens and page tokens that clients receive (`src/base/token.rs`). The meta group's leader calls
+//! `change` (`decide.rs`), and every node passes the resulting keys to its signer with [`apply`].
+//!
 //! # Contract
 //! A rotation has two steps, because every node must accept the new key before any node signs with it. The old key is
 //! accepted until it expires, so running activities can still report their results.
@@ -29,7 +32,8 @@ pub fn apply(tokens: &Tokens, cluster: &Cluster, now: UnixNanos) {
     tokens.set_keys(&cluster.token_key, others.map(|other| &other.key[..]));
 }
 
-/// Returns whether the key that signed at the time `issued` is valid at `now`. No key outlives a newer one.
+/// Returns whether the key that signed at the time `issued` is valid at `now`. No key expires later than a newer key,
+/// so it is enough to find any valid key that began to sign at or before `issued`.
 pub fn accepts_tokens_from(cluster: &Cluster, issued: UnixNanos, now: UnixNanos) -> bool {
     let mut old = cluster
         .other_token_keys
@@ -38,7 +42,8 @@ pub fn accepts_tokens_from(cluster: &Cluster, issued: UnixNanos, now: UnixNanos)
     cluster.token_key_since <= issued || old.any(|key| key.since <= issued)
 }
 
-/// Takes one step of a rotation. Idempotent.
+/// Takes one step of a rotation. Without `keep`, it makes the members accept `key`. With `keep`, it makes them sign
+/// with `key`, and accept the old keys for at most that long. Idempotent.
 pub(super) fn change(
     view: &MetaView,
     rows: &mut BatchBuilder,
@@ -54,13 +59,15 @@ pub(super) fn change(
     if key == cluster.token_key || known.flatten().is_some() {
         return Ok(());
     }
-    // This also drops the key of an unfinished rotation, which may have been in a backup since.
+    // Drop the expired keys. This also drops the key of an unfinished rotation, which may have been copied into a
+    // backup since.
     let others = &mut cluster.other_token_keys;
     others.retain(|other| other.expires.as_ref().is_some_and(|at| nanos(at) > now));
     match keep {
         None => others.push(OtherTokenKey {
             key,
             expires: None,
+            // Unused until the key has signed tokens.
             since: 0,
         }),
         Some(_) if known.is_none() => {

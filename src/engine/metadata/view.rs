@@ -1,5 +1,8 @@
 //! This node's copy of the cluster metadata, decoded and indexed.
 //!
+//! A [`MetaView`], or *view*, is what all other code reads the metadata through. `service.rs` builds the next view from
+//! each entry that the meta group applies.
+//!
 //! # Contract
 //! A view is immutable, and each change produces a new view. Its namespaces are authoritative as of its log index. Its
 //! shard leaders and slot ranges are only hints, because each shard's own Raft group decides them.
@@ -66,7 +69,8 @@ pub struct NamespaceEntry {
     pub record: record::Namespace,
     /// The settings and compiled rules that the state machine reads.
     pub for_machine: machine::Namespace,
-    /// The namespace's metrics. Its series end with the last entry that holds them, so a deleted namespace has none.
+    /// The namespace's metrics. Their series end when the last `NamespaceEntry` that holds them is dropped. A deleted
+    /// namespace uses the metrics of `_unknown_` instead.
     pub metrics: Arc<prometheus::Namespace>,
 }
 
@@ -142,7 +146,8 @@ impl MetaView {
         self.hold().is_some()
     }
 
-    /// Returns the ids of the frozen namespaces. Views share the set until it changes.
+    /// Returns the ids of the frozen namespaces (see [`NamespaceEntry::is_frozen`]). Views share the set until it
+    /// changes.
     pub fn frozen_namespaces(&self) -> &FrozenNamespaces {
         &self.namespaces.frozen
     }
@@ -155,7 +160,8 @@ impl MetaView {
             .is_some_and(|restore| restore.is_clone && !restore.allows_outbound)
     }
 
-    /// Returns the rows that are stored of a backup's unfinished base. A split could make that base start over.
+    /// Returns how many rows of a backup's unfinished *base* (its copy of all rows) have been uploaded, or 0 if there
+    /// is no such base. A split could make that upload start over.
     pub fn unfinished_base_rows(&self) -> u64 {
         let upload = self
             .backup
@@ -278,7 +284,7 @@ impl MetaView {
     }
 
     /// Returns `id`, and the ids of the other namespaces, deleted or not, with the same original name. They share their
-    /// quotas, so that deleting and registering a namespace renews none.
+    /// quotas, so that deleting a namespace and registering it again does not renew any quota.
     pub fn namesakes<'a>(&'a self, id: &'a str) -> impl Iterator<Item = &'a str> {
         let name = self.namespace_by_id(id).map_or("", |entry| entry.original_name());
         let live = self
@@ -292,7 +298,7 @@ impl MetaView {
         all.filter(move |other| *other != id).chain([id])
     }
 
-    /// Returns the namespaces whose calls a migration forwards, queues or refuses, or may soon.
+    /// Returns the namespaces whose calls a migration forwards, queues or refuses, or may soon do so.
     pub fn moving_namespaces(&self) -> impl Iterator<Item = &Arc<NamespaceEntry>> {
         self.namespaces.moving.iter().filter_map(|id| self.namespace_by_id(id))
     }
@@ -348,7 +354,8 @@ impl MetaView {
             Key::BackupChunk { .. } => {}
             Key::Member { node } => {
                 let member = record::Member::decode(value)?;
-                record::member::State::try_from(member.state).with_context(|| format!("state of node {node}"))?;
+                record::member::State::try_from(member.state)
+                    .with_context(|| format!("unknown state of node {node}"))?;
                 self.members.insert(node, Arc::new(member));
             }
             Key::Shard { group } => {

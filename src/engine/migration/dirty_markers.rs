@@ -1,7 +1,6 @@
 //! Lists the dirty markers of a namespace on all shards.
 //!
-//! A *dirty marker* is a row which says that an entity must be copied from Temporal again. A migration lists the
-//! markers to find the work that remains.
+//! A migration lists the markers to find the work that remains.
 
 use std::ops::{ControlFlow, Range};
 
@@ -68,7 +67,8 @@ impl MigrationScanner {
         pages.sort_by_key(|page| page.slots.map(|slots| slots.first_slot));
         let mut all = DirtyMarkerPage::default();
         for page in pages {
-            // After a shard that has listed only some of its markers, the next page must continue with the others.
+            // After a shard that has listed only some of its markers, the next page must continue with that shard's
+            // remaining markers. So add a shard's markers only if all earlier shards have listed all of theirs.
             if all.items.len() as u64 == all.count {
                 all.items.extend(page.items);
             }
@@ -144,7 +144,7 @@ fn scan(store: &dyn Read, owned: Range<Slot>, list: &ListDirtyMarkers) -> std::r
                 && let Ok((_, Key::DirtyMarker { workflow, .. })) = Key::parse(key)
             {
                 bytes += key.len() + value.len();
-                // A row that cannot be decoded must not hide its entity.
+                // A row that cannot be decoded must not hide its entity, so list it with an empty marker.
                 let dirty_marker = Some(DirtyMarker::decode(value).unwrap_or_default());
                 page.items.push(dirty_marker_page::Item {
                     encoded_id: workflow.into_owned(),

@@ -1,5 +1,5 @@
 //! Scans the shards for an export to Temporal (`src/migrate`). It lists a namespace's runs, the state that is not in
-//! their histories, and the *blockers*: conditions that Temporal could not take over correctly.
+//! their histories, and the blockers.
 //!
 //! # Contract
 //! Closed runs are listed by close time, and the caller keeps a *cursor* with its position in each slot. A shard's time
@@ -43,9 +43,10 @@ const TEMPORAL_EVENTS_MAX: i64 = 50 << 10;
 const TEMPORAL_HISTORY_BYTES_MAX: i64 = 50 << 20;
 /// The activity that runs for as long as a session of the Go SDK is open.
 const SESSION_ACTIVITY_TYPE: &str = "internalSessionCreationActivity";
-/// An activity must start while half of its timeout is left, or this many nanoseconds if that is less.
+/// An activity's next attempt must start with a margin before its timeout. The margin is half of the timeout, but at
+/// most this many nanoseconds.
 const START_MARGIN_MAX: i64 = 30_000 * NANOS_PER_MS;
-/// The start of the workflow types of batch jobs.
+/// The prefix of the workflow types of batch jobs.
 pub const BATCH_JOB_TYPE: &str = "temporal-sys-batch-workflow";
 
 /// Reads one slot.
@@ -84,6 +85,7 @@ impl MigrationScanner {
         let ask = |asked: Range<Slot>| {
             let cursors = cursors.range(u32::from(asked.start)..u32::from(asked.end));
             let scan = ScanRuns {
+                // `scan_shard` sets this.
                 group_id: 0,
                 namespace_id: namespace_id.to_owned(),
                 slots: Some(slots::to_message(&asked)),
@@ -318,10 +320,12 @@ impl Scan<'_> {
                     .iter()
                     .filter_map(|(_, activity)| activity.started_time.as_ref().map(nanos));
                 timed.extend(started.min().map(|time| (Kind::RunningActivity, time)));
-                // A retry has no events, and SDKs let it time out if it fails again. Temporal makes the next one.
+                // The retry of a workflow task is no blocker. It has no events, and SDKs let it time out if it fails
+                // again. Temporal makes the next attempt.
                 let is_retry = run.head.workflow_task.as_ref().is_some_and(|task| task.attempt > 1);
                 if (run.has_started_task() && !is_retry) || !run.buffered.is_empty() {
-                    // This time stays the same while a worker renews the task for a local activity.
+                    // Use the original schedule time, which stays the same while a worker renews the task for a local
+                    // activity.
                     let first = run
                         .head
                         .workflow_task
@@ -341,7 +345,7 @@ impl Scan<'_> {
     }
 
     /// Returns whether a run waits for a child from before a reset. That child reports to the run that was reset, and
-    /// no event links that run to this one.
+    /// no event links the old run to the new run.
     fn has_inherited_child(&self, run: &Run) -> std::result::Result<bool, Error> {
         let oldest = run.children.iter().map(|(_, child)| child.initiated_batch_id).min();
         let Some((reset, batch_id)) = run.head.reset_start_time.zip(oldest) else {
@@ -433,7 +437,7 @@ fn start_deadline(run: &Run, activity: &record::Activity) -> Option<(Kind, i64)>
 
 fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
     let is_other = |id: &String| !id.is_empty() && id != namespace_id;
-    // Such a callback leads to a Nexus caller in this cluster, which Temporal cannot find.
+    // A callback without an HTTP URL leads to a Nexus caller in this cluster, which Temporal cannot find.
     let has_local_caller = run
         .started
         .completion_callbacks
@@ -442,7 +446,8 @@ fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
         .any(|callback| !matches!(&callback.variant, Some(Variant::Nexus(nexus)) if nexus.url.starts_with("http")));
     let has_relative_elsewhere = is_other(&run.started.parent_workflow_namespace_id)
         || run.children.iter().any(|(_, child)| is_other(&child.namespace_id));
-    // Temporal would measure this timeout from the first attempt, and fail the activity immediately.
+    // Temporal would measure the schedule-to-start timeout of a retry from the first attempt, and fail the activity
+    // immediately.
     let would_time_out = |activity: &record::Activity| {
         let to_start = duration_nanos(activity.schedule_to_start_timeout.as_ref());
         let to_close = duration_nanos(activity.schedule_to_close_timeout.as_ref());
@@ -450,7 +455,8 @@ fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
     };
     let activities = || run.activities.iter().map(|(_, activity)| activity);
     let is_large = run.head.next_event_id > TEMPORAL_EVENTS_MAX || run.head.history_size > TEMPORAL_HISTORY_BYTES_MAX;
-    // The history has the time at which the execution expires, so a timeout that this caps stays as it is.
+    // The history has the time at which the execution expires. A run timeout that ends at that time, to within a
+    // second, therefore stays the same in Temporal, and is no blocker.
     let is_capped = |time: i64| execution_expiration(run).is_some_and(|cap| cap - time < 1_000 * NANOS_PER_MS);
     let checks = [
         (Kind::NexusOperation, !run.nexus_operations.is_empty()),
@@ -483,6 +489,7 @@ fn blockers_of_run(run: &Run, namespace_id: &str) -> Vec<Kind> {
         .collect()
 }
 
+/// Returns an activity without its payloads, if its state differs from what its scheduled event implies.
 fn if_changed(activity: &record::Activity) -> Option<record::Activity> {
     let has_run = activity.attempt > 1 || activity.started_time.is_some();
     (has_run || activity.paused || activity.original_options.is_some()).then(|| record::Activity {
@@ -492,6 +499,8 @@ fn if_changed(activity: &record::Activity) -> Option<record::Activity> {
     })
 }
 
+/// Returns when a run that has a parent or children times out. Returns `None` for any other run, or if it has no
+/// timeout.
 fn family_timeout(run: &Run) -> Option<i64> {
     let has_family = run.started.parent_workflow_execution.is_some() || !run.children.is_empty();
     if !has_family {

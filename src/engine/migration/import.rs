@@ -3,11 +3,12 @@
 //!
 //! # Contract
 //! A run of any size is sent in chunks, and only one chunk is in memory at a time. An interrupted copy keeps what it
-//! has sent, and [`Router::inspect_import`] tells the next copier where to continue.
+//! has sent, and [`Router::inspect_import`] tells the next copier where to continue. In this file, a *batch* is an
+//! event batch, and a *chunk* is the batches that one input carries.
 //!
-//! A *dirty marker* says that an entity must be copied again, and has a counter that changes each time the entity is
-//! marked. `marker_counter` is the value that the copier saw before it read the source, or 0 if it did not read the
-//! marker. It lets the entity detect that a copy may already be out of date.
+//! A dirty marker has a counter that changes each time its entity is marked. `marker_counter` is the value that the
+//! copier saw before it read the source, or 0 if it did not read the marker. It lets the entity detect that a copy may
+//! already be out of date.
 
 use std::time::Duration;
 
@@ -29,7 +30,8 @@ use crate::routing::{Result, Router};
 /// A chunk is full at either size. A larger batch is a chunk of its own.
 const CHUNK_BYTES: usize = 512 << 10;
 const CHUNK_EVENTS: usize = 2_048;
-/// How long one input is retried. This outlasts a failover, and the stalled staging of another sender.
+/// How long one input is retried. This outlasts a failover. It also outlasts the time for which another sender's
+/// abandoned staged run blocks the entity.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Retrying one input is much cheaper than reading the run from its source again.
 const RETRY: RetryPolicy = RetryPolicy::constant("import", Duration::from_millis(100));
@@ -58,8 +60,8 @@ impl Router {
         self.call(entity, marker, deadline).await
     }
 
-    /// Reports that an entity has been copied as of a counter of its dirty marker. Returns whether the marker remains,
-    /// because the entity was marked dirty again or its copy is unsettled.
+    /// Reports that an entity has been copied, with the counter that its dirty marker had before the copy. Returns
+    /// whether the marker remains, because the entity was marked dirty again or its copy is unsettled.
     ///
     /// # Errors
     /// As [`Router::call`].
@@ -126,7 +128,8 @@ impl Router {
         let import = copy(marker_counter, kind);
         let deadline = Instant::now() + INPUT_TIMEOUT;
         let send = || self.call(entity, import.clone(), deadline);
-        // Only an operator can make room, so the migration's status must say so immediately.
+        // Do not retry when a quota or the disk is full. Only an operator can make room, so the migration's status must
+        // show that error immediately.
         let is_retried = |rejection: &Rejection| reply::is_transient(rejection) && rejection.cause() != Cause::NoRoom;
         RETRY
             .begin()
@@ -224,7 +227,8 @@ impl RunImport {
     }
 }
 
-/// Divides a history whose batches are unknown, so that it can be reset to any of its workflow tasks.
+/// Divides a history into event batches when its original ones are unknown. A reset point must be at the start of a
+/// batch, so a batch ends after each scheduled or started event of a workflow task.
 pub fn into_batches(events: Vec<HistoryEvent>) -> Vec<History> {
     let mut batches = Vec::new();
     let mut batch = Vec::new();

@@ -1,4 +1,5 @@
-//! The caller's side of the protocol: encodes start and cancel requests, and decodes their responses.
+//! The caller's side of the Nexus protocol: encodes start and cancel requests, and decodes their responses. The node's
+//! outbound job (`src/node/jobs/outbound`) sends the requests.
 
 use std::time::Duration;
 
@@ -60,7 +61,7 @@ pub fn request(base_url: &str, request: &Request, timeout: Duration) -> Result<h
     }
     header::set_all(&mut headers, "", &request.header)?;
     if url.password().is_some() || !url.username().is_empty() {
-        // The credentials in the endpoint's URL are the operator's.
+        // The credentials in the endpoint's URL are the operator's, so a caller's own header must not replace them.
         headers.remove(http::header::AUTHORIZATION);
     }
     post(&url, headers, body)

@@ -1,4 +1,4 @@
-//! The request with which a handler reports the outcome of an asynchronous operation to its callback URL.
+//! The request with which a Nexus handler reports the outcome of an asynchronous operation to its callback URL.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};
@@ -115,7 +115,7 @@ impl Completion {
 }
 
 /// Decodes an optional header with `parse`, which returns Unix nanoseconds. A time outside of the years 1678 to 2262
-/// counts as absent: Go's zero time, in year 1, means exactly that.
+/// counts as absent: a handler in Go sends its zero time, in year 1, for a time that is not set.
 fn time_header(
     headers: &HeaderMap,
     name: &str,

@@ -10,7 +10,7 @@ use super::{NexusFailure, failure};
 /// gRPC's `OUT_OF_RANGE` and `UNAUTHENTICATED`, which the state machine never returns.
 const CODE_OUT_OF_RANGE: i32 = 11;
 const CODE_UNAUTHENTICATED: i32 = 16;
-/// Marks an operation error that only carries its cause.
+/// The metadata key that marks an operation error as a mere wrapper. The caller records the wrapper's cause instead.
 const WRAPPER_KEY: &str = "unwrap-error";
 
 /// A message cannot be encoded or decoded.
@@ -199,7 +199,7 @@ impl OperationError {
         if !self.is_canceled || matches!(cause.failure_info, Some(FailureInfo::CanceledFailureInfo(_))) {
             return Ok(cause);
         }
-        // Older SDKs report a cancellation with an application failure.
+        // Older SDKs report a cancellation with an application failure, so convert it to a canceled failure.
         Ok(Failure {
             message: cause.message,
             stack_trace: cause.stack_trace,

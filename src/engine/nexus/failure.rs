@@ -24,7 +24,7 @@ use super::{Malformed, NexusFailure, payload};
 pub(super) const HANDLER_ERROR: &str = "nexus.HandlerError";
 pub(super) const OPERATION_ERROR: &str = "nexus.OperationError";
 const TEMPORAL_FAILURE: &str = "temporal.api.failure.v1.Failure";
-/// Maximum length of a decoded chain of causes. A longer one might not decode again once it is nested in an event.
+/// Maximum length of a decoded chain of causes. A longer chain might not decode again once it is nested in an event.
 const CAUSES_MAX: usize = 64;
 
 /// The details of a `nexus.HandlerError`.
@@ -94,7 +94,8 @@ pub fn from_json(json: &[u8]) -> Result<NexusFailure, Malformed> {
     proto_json::parse(json).map(Json::into_failure).map_err(Malformed)
 }
 
-/// Returns whether a failure's details are absent or valid JSON, and those of its whole chain are cheap to parse.
+/// Returns whether a failure's details are absent or valid JSON, and the details of the failure and all its causes are
+/// cheap to parse.
 pub fn has_json_details(failure: &NexusFailure) -> bool {
     let is_json =
         failure.details.is_empty() || serde_json::from_slice::<serde::de::IgnoredAny>(&failure.details).is_ok();

@@ -1,4 +1,4 @@
-//! The protocol's header names, and conversions of header values.
+//! The Nexus protocol's header names, and conversions of header values.
 //!
 //! Nexus headers have lower-case names and one value each. Of a repeated HTTP header, the first value counts.
 
@@ -84,7 +84,7 @@ pub(super) fn set(headers: &mut HeaderMap, name: &str, value: &str) -> Result<()
 
 /// Sets the headers that a user supplied, with `prefix` before each name. Headers that frame the message or select the
 /// virtual host are skipped, so that a user cannot smuggle a second request or reach another site behind the address.
-/// So are those that the server has set, except for the user agent.
+/// Headers that the server has already set are skipped too, except for the user agent.
 pub(super) fn set_all(
     headers: &mut HeaderMap,
     prefix: &str,

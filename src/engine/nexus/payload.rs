@@ -36,8 +36,8 @@ pub fn encoded_as(encoding: &'static str, data: Bytes) -> Payload {
     }
 }
 
-/// Encodes a message that the server itself sends to an SDK. The marker tells the SDK to apply the user's codec to the
-/// payloads inside the message, and not to the message.
+/// Encodes a message that the server itself sends to an SDK. The metadata entry `__temporal_system_payload` tells the
+/// SDK to apply the user's codec to the payloads inside the message, and not to the message.
 pub fn system_message(message: &impl Message, full_name: &str) -> Payload {
     let mut payload = encoded_as("binary/protobuf", message.encode_to_vec().into());
     payload
@@ -55,7 +55,7 @@ pub fn system_message(message: &impl Message, full_name: &str) -> Payload {
 /// The content is declared as a whole payload, but is not one.
 pub fn from_content(headers: &HeaderMap, body: Bytes) -> Result<Payload, Malformed> {
     let mut content = header::with_prefix(headers, CONTENT_PREFIX);
-    // These two describe the transfer, not the value.
+    // `Content-Encoding` and `Content-Length` describe the transfer and not the value, so ignore them.
     content.remove("encoding");
     content.remove("length");
     if content.is_empty() && body.is_empty() {

@@ -1,4 +1,5 @@
-//! The handler's side of the protocol: decodes start and cancel requests, and encodes their responses.
+//! The handler's side of the Nexus protocol: decodes start and cancel requests, and encodes their responses, for the
+//! HTTP routes in `src/api/http/nexus.rs`.
 
 use std::time::Duration;
 
@@ -28,7 +29,8 @@ pub fn request(head: &Parts, path: &str) -> Result<Request, HandlerError> {
     let segments: Option<Vec<String>> = path.split('/').map(link::unescape).collect();
     let segments = segments.ok_or_else(|| bad_request("failed to parse URL path"))?;
     let mut header = header::with_prefix(&head.headers, "");
-    // These describe the connection, or are credentials for this host and its proxies.
+    // Do not pass these headers to the worker: they describe the connection, or are credentials for this host and its
+    // proxies.
     header.retain(|name, _| {
         !matches!(
             name.as_str(),
@@ -193,7 +195,8 @@ fn failure_response(
 }
 
 fn response(status: StatusCode, mut headers: HeaderMap, body: Bytes) -> Response<Bytes> {
-    // A worker chooses the content, and browsers send the console's cookie to every port of this host.
+    // A worker chooses the content, and browsers send the console's cookie to every port of this host. So forbid a
+    // browser to run the content as a page.
     headers.insert(
         CONTENT_SECURITY_POLICY,
         HeaderValue::from_static("sandbox; default-src 'none'"),

@@ -1,7 +1,7 @@
 //! The text form of a [`CompletionToken`], which a handler returns in the header `Temporal-Callback-Token`.
 //!
-//! The text has Temporal's envelope, `{"v":1,"d":"<base64>"}`, but the data is *sealed* with the cluster's token key,
-//! so that it cannot be forged. A token therefore proves that its holder was asked to run the operation.
+//! The text has Temporal's envelope, `{"v":1,"d":"<base64>"}`, but the data is *sealed* (signed) with the cluster's
+//! token key, so that it cannot be forged. A token therefore proves that its holder was asked to run the operation.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE;

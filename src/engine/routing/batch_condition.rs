@@ -1,5 +1,8 @@
 //! Passes a batch job's condition to the router in a task-local variable. The job calls ordinary RPC handlers, and the
 //! router attaches the condition to each input that they send.
+//!
+//! A *batch job* is one of Temporal's batch operations. Its *condition* is that the run still matches the job's filter,
+//! which the shard checks in the step that applies the operation (`shard/actor/decide/batch.rs`).
 
 use bristlecone_proto::entity::BatchCondition;
 

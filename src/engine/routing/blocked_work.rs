@@ -1,5 +1,6 @@
-//! Lists a namespace's quarantined entities and open circuit breakers, for `ListBlockedWork`. The visibility index
-//! cannot answer this, because it is updated only when a run changes, and the affected runs do not change.
+//! Lists a namespace's quarantined entities and open circuit breakers, for `ListBlockedWork`. An open breaker stops the
+//! Nexus calls and callbacks to one *destination*. The visibility index cannot answer this, because it is updated only
+//! when a run changes, and the affected runs do not change.
 //!
 //! # Contract
 //! The call fails unless the responses cover every slot. A shard seeks once in each slot, and stops after

@@ -1,4 +1,5 @@
 //! Hands tasks to workers. It holds each poll until a task arrives, attaches history to the task, and signs its token.
+//! The frontend's handlers for polls and for task responses call it. To *seal* a token is to encode and sign it.
 
 mod commands;
 mod limits;
@@ -242,7 +243,7 @@ impl TaskDispatcher {
         }
     }
 
-    /// Returns whether any member is shutting down and has begun to withdraw its polls.
+    /// Returns whether any member is shutting down and has begun to end its waiting polls with empty responses.
     pub fn is_member_departing(&self) -> bool {
         self.queues.is_member_departing()
     }
@@ -413,7 +414,8 @@ impl TaskDispatcher {
         })
     }
 
-    /// Builds a task that is returned with a completion. Reads its events unless the shard has sent them as `batches`.
+    /// Builds a task that is returned with a completion. Reads its events unless the shard has sent them as the event
+    /// batches `batches`.
     async fn workflow_task_with_events(
         &self,
         entity: &EntityId,
@@ -563,7 +565,7 @@ impl TaskDispatcher {
         })
     }
 
-    /// Builds the first history page of a task. Whole batches are added until the page has at least `events_max`
+    /// Builds the first history page of a task. Whole event batches are added until the page has at least `events_max`
     /// events. If no events remain, the virtual events (those not persisted yet) are appended. Otherwise the token for
     /// the next page is returned with the page.
     fn first_page(
@@ -589,6 +591,7 @@ impl TaskDispatcher {
                     .filter(|event| first <= event.event_id && event.event_id < end),
             );
         }
+        // 0 means that this is the last page.
         if page.next_event_id == 0 {
             events.extend(virtual_events);
             return Ok((History { events }, Bytes::new()));
@@ -611,7 +614,8 @@ impl TaskDispatcher {
     fn activity_task(&self, started: ActivityStarted) -> Result<PollActivityTaskQueueResponse> {
         let token = started.token.required("ActivityStarted.token")?;
         let scheduled = started.scheduled.unwrap_or_default();
-        // A standalone activity has no workflow, but some SDKs read the workflow execution's fields regardless.
+        // A standalone activity has no workflow, but some SDKs read the workflow execution's fields regardless. So send
+        // an empty workflow execution, and not an absent one.
         let (workflow_execution, activity_run_id, scheduled_event_id) = match EntityKind::of(&token.workflow_id) {
             EntityKind::Activity => (WorkflowExecution::default(), token.run_id.clone(), 0),
             EntityKind::Workflow | EntityKind::Schedule | EntityKind::NexusOperation => {

@@ -5,8 +5,8 @@
 //! and goes to the shard that owns the first slot. That shard serves as much of the range as it owns, and its response
 //! names the slots that it served. The caller then sends another request for the rest.
 //!
-//! A shard reads its own range of slots and the rows from the same view of the store, so it never reports a slot whose
-//! rows it has not read.
+//! A shard reads its own range of slots and the rows from the same *view* (snapshot) of the store, so it never reports
+//! a slot whose rows it has not read.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -26,7 +26,7 @@ use super::{Result, Router};
 use crate::metadata::{MetaView, slots};
 use crate::shard::Shard;
 
-/// Divides `wanted` at the boundaries of the shards in the map.
+/// Divides `wanted` at the boundaries of the shards in this node's shard map.
 pub(crate) fn divide(view: &MetaView, wanted: Range<Slot>) -> Vec<Range<Slot>> {
     let firsts = view.shards().map(|shard| slots::of_shard(shard).start);
     let mut cuts: Vec<Slot> = firsts
@@ -121,6 +121,7 @@ impl Router {
     /// Returns the response that redirects the caller if this node does not lead that shard.
     pub(crate) async fn confirm_leader(&self, group_id: u64, slot: Slot) -> std::result::Result<Shard, response::Kind> {
         let Some(shard) = self.local_shards().of_slot(slot, group_id) else {
+            // 0 tells the caller that the leader is unknown.
             let node_id = self.redirect_for(slot).unwrap_or(0);
             return Err(response::Kind::NotLeader(NotLeader { node_id }));
         };

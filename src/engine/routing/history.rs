@@ -1,4 +1,5 @@
-//! Reads workflow histories from the leader of their shard.
+//! Reads workflow histories from the leader of their shard, for the frontend, for resets, and for tasks. The shard's
+//! actor says where a history ends, and the events are then read from the leader's store without the actor.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,7 +69,9 @@ impl HistoryClient {
         let wait = AwaitHistory {
             entity: Some(entity.clone()),
             head: Some(head),
+            // With 0, the shard does not wait, because every run has a later event.
             wait_after_event_id: wait_after.unwrap_or(0),
+            // The router sets these two fields if it forwards the request.
             group_id: 0,
             generation: 0,
         };
@@ -81,6 +84,9 @@ impl HistoryClient {
         } else {
             deadline.max(Instant::now() + DEADLINE_GRACE)
         };
+
+        // If a long poll times out, ask again without waiting, so that the caller gets the current end of the history
+        // instead of an error.
         let ask = |request, deadline| self.router.ask(entity, Ask::AwaitHistory(request), deadline);
         let reply = match timeout_at(limit, ask(wait, deadline + DEADLINE_GRACE)).await {
             Ok(reply) => reply?,
@@ -89,7 +95,7 @@ impl HistoryClient {
         typed_reply::<HistoryHead>(reply)
     }
 
-    /// Reads whole batches that contain events in `first..end`, up to `max_events` or 2 MiB. Batches are in `order`.
+    /// Reads the whole event batches that overlap `first..end`, up to `max_events` or 2 MiB. Batches are in `order`.
     /// The page's `next_event_id` is the next `first` (if newest first, the next `end`), or 0 on the last page.
     ///
     /// # Errors
@@ -113,6 +119,7 @@ impl HistoryClient {
             end_event_id: end,
             max_events,
             reverse: order == EventOrder::NewestFirst,
+            // The receiver does not use these two fields. It reads the rows of the entity's slot.
             group_id: 0,
             generation: 0,
         };
@@ -219,7 +226,8 @@ impl HistoryClient {
         };
         let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
         let _permit = self.memory.history_read().await;
-        // The run id may come from a page token, which anyone with a backup can sign.
+        // Pass the entity, so that the reader checks that the run is in the entity's namespace. The run id may come
+        // from a forged page token, because a backup contains the key that signs page tokens.
         self.store
             .event_reader()
             .read_of(Some(entity), slot, range)

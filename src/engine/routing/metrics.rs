@@ -19,7 +19,7 @@ pub(super) struct Request {
     /// When it began.
     pub began: Instant,
     service: Service,
-    /// Its `operation` label where it is served, and where it is sent.
+    /// The `operation` label on the node that serves the request, and the label on the node that sends it.
     operation: (&'static str, &'static str),
 }
 

@@ -1,5 +1,7 @@
 //! The steps of a namespace's deletion that involve all shards: *fencing* them, so that no shard keeps using metadata
-//! from before the deletion, and listing the rows that remain to be deleted.
+//! from before the deletion, and listing the rows that remain to be deleted. The job that deletes namespaces calls
+//! both. Other changes that every shard must see, such as holds, limits and the phases of a migration, fence the shards
+//! too.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -28,7 +30,7 @@ use crate::metadata::slots;
 /// How long a fence waits for its shard. This is long enough for a failover.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(8);
 const FENCE_RETRY: RetryPolicy = RetryPolicy::constant("fence", Duration::from_millis(100));
-/// A page ends at the next slot after this time.
+/// Once a shard has scanned for this long, it ends its page before the next slot.
 const SCAN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The position of one pass over a table of a namespace, in all shards at once.
@@ -197,6 +199,7 @@ impl NamespaceData {
             let table = sweep.table.into();
             let slots = slots::to_message(&asked);
             let list = ListRemains {
+                // `remains_of_shard` sets this.
                 group_id: 0,
                 namespace_id,
                 limit,
@@ -237,7 +240,8 @@ impl NamespaceData {
             Err(redirect) => return redirect,
         };
 
-        // A leader that does not know about the deletion could still start runs after this scan.
+        // A leader that does not know about the deletion could still start runs after this scan, so bring this node's
+        // metadata up to date first.
         if let Err(rejection) = self.router.metadata().catch_up().await {
             return response::Kind::Failed(rejection);
         }
@@ -271,7 +275,8 @@ fn scan_remains(store: &dyn Read, owned: Range<Slot>, list: &ListRemains) -> std
     let mut cursor = store.cursor(&keys::slot_range(owned.start, owned.end))?;
     let until = Instant::now() + SCAN_TIME_MAX;
     for slot in owned.clone() {
-        // Deleted rows take time too.
+        // Limit the time as well as the items, because skipping the tombstones of deleted rows is slow and finds no
+        // items.
         if slot > owned.start && Instant::now() >= until {
             page.next = keys::one_slot(slot).start;
             break;
@@ -287,7 +292,8 @@ fn scan_remains(store: &dyn Read, owned: Range<Slot>, list: &ListRemains) -> std
                     Ok((_, Key::Entity { workflow, .. } | Key::Outbox { workflow, .. })) => {
                         (workflow.into_owned(), String::new())
                     }
-                    // Purging any entity in the slot deletes its counters.
+                    // The row is a run counter. Purging any entity in the slot deletes the namespace's counters there,
+                    // so list a placeholder entity.
                     _ => (placeholder_id(slot, id), String::new()),
                 };
                 let item = remains::Item { encoded_id, run_id };

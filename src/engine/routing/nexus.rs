@@ -1,4 +1,6 @@
-//! Routes the completion of an asynchronous Nexus operation to the entity that waits for it.
+//! Routes the completion of an asynchronous Nexus operation to the entity that waits for it. That entity is the
+//! operation's *caller*. The completion comes from the operation's handler, over HTTP or from a callback within this
+//! cluster.
 
 use bristlecone_proto::entity::{CompleteNexusOperation, EntityId, NexusOutcome, Rejection};
 use bristlecone_proto::reply::code;
@@ -46,7 +48,8 @@ impl Router {
         self.call(&entity, request, deadline)
             .await
             .map_err(|rejection| match rejection.code {
-                // A handler would not retry this code, and the caller would wait forever after its release.
+                // The calling entity is quarantined. A handler would not retry this code, so the entity would wait
+                // forever once an operator has released it. Return a code that handlers retry.
                 code::FAILED_PRECONDITION => Rejection {
                     code: code::UNAVAILABLE,
                     ..rejection

@@ -7,7 +7,7 @@ tokio::task_local! {
     static CURRENT: Option<Box<Principal>>;
 }
 
-/// Runs `work`. If `principal` is set, the events that its inputs cause record it.
+/// Runs `work`. If `principal` is set, it is recorded in the history events that the inputs of `work` cause.
 pub fn on_behalf_of<F: Future>(principal: Option<Box<Principal>>, work: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(principal, work)
 }

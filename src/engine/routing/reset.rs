@@ -1,10 +1,12 @@
 //! Carries out a reset: reads the histories that it needs, and passes them to the entity.
 //!
+//! `workflows.rs` uses this for a client's reset, and `shard_sender.rs` for a reset that arrives as an outbox message.
+//! A *chunk* is as many of the base run's events as one input can carry.
+//!
 //! # Contract
-//! If the events fit into one chunk, the reset is a single input. Otherwise the new run is *staged*: written chunk by
-//! chunk, and invisible until it is published (`src/machine/entity/staging.rs`). The progress is stored in the entity,
-//! and is identified by the events that the reset copies. So repeating the request continues an interrupted reset, on
-//! any node and even with another request id.
+//! If the events fit into one chunk, the reset is a single input. Otherwise the new run is staged chunk by chunk
+//! (`src/machine/entity/staging.rs`). The progress is stored in the entity, and is identified by the events that the
+//! reset copies. So repeating the request continues an interrupted reset, on any node and even with another request id.
 //!
 //! Quotas apply to the whole run. Its size is checked before staging begins, and the staged run is discarded if there
 //! is no room for a later chunk.
@@ -42,11 +44,12 @@ use super::errors::{deadline_exceeded, unavailable};
 use super::router::Ask;
 use super::{HistoryClient, Result, Router};
 
-/// Maximum number of attempts at a reset. One fails if a history has outrun it, or if its staged run is gone.
+/// Maximum number of attempts at a reset. An attempt fails if a history has gained events since it was read, or if the
+/// staged run is gone.
 const ATTEMPTS_MAX: u32 = 10;
 /// Staging stops at most this long before the deadline, so that the caller learns what becomes of the reset.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
-/// Maximum number of resets in a node's background. Others progress only while a call waits.
+/// Maximum number of resets in a node's background. Further resets progress only while a call waits for them.
 const BACKGROUND_RESETS_MAX: usize = 8;
 /// A reset in the background gets this many rounds, each of which ends with a transient failure or its timeout.
 const ROUNDS_MAX: u32 = 100;
@@ -58,7 +61,7 @@ const ROUND_RETRY: RetryPolicy =
 #[derive(Debug, Clone)]
 pub(super) struct Background {
     tasks: Tasks,
-    /// Their namespace ids, by the ids of their staged runs.
+    /// The namespace id of each of these resets, by the id of its staged run.
     runs: Arc<Mutex<BTreeMap<String, String>>>,
 }
 
@@ -119,7 +122,8 @@ impl Background {
 impl Resetter {
     /// Returns the entity's reply to the reset, or the error that kept it from replying.
     pub async fn run(&mut self) -> Result<Reply> {
-        // The reader charges what it holds at each moment, whereas a call is charged for all that it has ever read.
+        // Do not charge the reads to the call's memory. A call is charged for all that it has ever read, whereas the
+        // reader itself charges only what it holds at each moment.
         memory::within(None, async {
             for _ in 0..ATTEMPTS_MAX {
                 match self.attempt().await {
@@ -177,13 +181,14 @@ impl Resetter {
         }
         let first_bytes = chunk.bytes();
         drop(chunk);
-        // Without histories, the input is aborted unless the reset is invalid or has already been done.
+        // Before staging anything, send the reset without histories. The entity responds with `ABORTED` unless the
+        // reset is invalid or has already been done, and in those cases its reply is final.
         match self.send(self.reset.clone()).await {
             Err(rejection) if rejection.code == code::ABORTED => {}
             outcome => return outcome,
         }
         let source_run_id = reader.base_run_id().to_string();
-        // The base run may not stay the current one.
+        // Name the base run explicitly, because another run may become the current one during the staging.
         if let Some(execution) = self
             .reset
             .request
@@ -217,8 +222,9 @@ impl Resetter {
         self.in_stages(&request, reader, staged).await
     }
 
-    /// Returns a lower bound for the bytes of the chunks that are still unread. It is exact if a storage quota could
-    /// hold them, and they can be read in a quarter of the remaining time.
+    /// Returns a lower bound for the bytes of the chunks that are still unread. It is exact if they fit into the
+    /// namespace's storage quota, and can be read in a quarter of the remaining time. It is 0 if the namespace has no
+    /// such quota.
     async fn measure_rest(&self, reader: &mut Reader<'_>) -> Result<usize> {
         let quota = self.settings.quotas.stored_bytes_max;
         let now = Instant::now();
@@ -376,12 +382,14 @@ impl Resetter {
     }
 }
 
-/// Returns whether a namespace may add a reset to the background's `runs`. It gets half of what the others leave.
+/// Returns whether a namespace may add a reset to the background's `runs`. A namespace may use half of the places that
+/// the other namespaces leave free.
 fn has_room(runs: &BTreeMap<String, String>, namespace_id: &str) -> bool {
     runs.values().filter(|id| *id == namespace_id).count() + runs.len() < BACKGROUND_RESETS_MAX
 }
 
-/// Returns whether a staged reset is given up. One that waited for room would keep its part from all other work.
+/// Returns whether a staged reset is given up after this rejection. That includes a full quota or disk: if the reset
+/// waited for space, the space that it has already staged would be unavailable to all other work.
 fn is_final(rejection: &Rejection) -> bool {
     rejection.cause() == Cause::NoRoom || !(reply::is_transient(rejection) || rejection.code == code::ABORTED)
 }

@@ -52,14 +52,14 @@ const HOPS_MAX: u32 = 2;
 const RETRY_PAUSE: Duration = Duration::from_millis(15);
 /// Pause before a request to a whole shard is retried.
 const SHARD_RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// How often a call that waits for a deposed leader checks whether that node has gone silent.
+/// How often a call that waits for a deposed leader checks whether this node has stopped hearing from that leader.
 const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Finds the leader of a shard and sends requests to it, locally or over the network. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Router {
     inner: Arc<Inner>,
-    /// Identifies the batch job on whose behalf calls are made; 0 for none.
+    /// Identifies the batch job (one of Temporal's batch operations) on whose behalf calls are made; 0 for none.
     batch_job: u64,
     /// The workflow that the audit log names as the initiator of what the calls terminate or delete.
     initiator: Option<Arc<EntityId>>,
@@ -113,7 +113,7 @@ impl Ask {
     }
 }
 
-/// Planted bug: makes a retry look like a new request.
+/// Only for a planted bug: makes a retry look like a new request.
 fn change_request_id(ask: &mut Ask) {
     let Ask::Input(input) = ask else { return };
     match &mut input.kind {
@@ -370,6 +370,7 @@ impl Router {
         // A node that failed to confirm its leadership must not redirect the caller to itself.
         let leader = leader.filter(|leader| *leader != self.inner.me);
         response::Kind::NotLeader(NotLeader {
+            // 0 means that the leader is unknown.
             node_id: leader.unwrap_or(0),
         })
     }
@@ -440,7 +441,8 @@ impl Router {
             return local.group.leadership().borrow().leader.filter(is_other);
         }
 
-        // The replica may be waiting for its snapshot, or the caller may have missed a split whose child has moved.
+        // The replica may be waiting for its snapshot, or the caller may have missed a split whose child has moved. In
+        // both cases, redirect to the best guess at the leader.
         let empty = shards
             .get(owner.group_id)
             .filter(|local| local.group.extent().is_none());
@@ -464,8 +466,8 @@ impl Router {
     /// Returns this node's best guess at the leader of a shard.
     pub(super) fn leader_of(&self, shard: &record::Shard) -> Option<u64> {
         let local = self.inner.shards.get(shard.group_id);
-        // Ignore a replica that is being added or was dropped. The former does not know the leader yet, and the latter
-        // does not learn of new leaders.
+        // Ignore a replica that is being added, because it does not know the leader yet. Also ignore a replica that
+        // was dropped, because it does not learn of new leaders.
         let local = local.filter(|local| shard.replicas.contains(&self.inner.me) && local.group.extent().is_some());
         let known = local.map(|local| local.group.leadership().borrow().leader);
         match known {
@@ -522,6 +524,7 @@ impl Router {
             }),
         };
         let request = Request {
+            // The transport sets this from the call's timeout.
             timeout_ms: 0,
             trace: None,
             kind: Some(message),
@@ -577,8 +580,8 @@ impl Router {
         }
     }
 
-    /// Completes once the local replica of a slot has seen a later term that `node` does not lead, and `node` is
-    /// silent. Never completes if there is no such replica.
+    /// Completes once the local replica of a slot has seen a later term that `node` does not lead, and this node no
+    /// longer hears from `node`. Never completes if there is no such replica.
     async fn leader_lost(&self, node: u64, slot: Slot, group_id: u64) {
         let leadership = self
             .inner
@@ -662,7 +665,7 @@ async fn ask_shard(
         }
     };
     let outcome = timeout_at(deadline, call).await.ok();
-    // The actor also returns `Busy` when it drops a message whose deadline has passed.
+    // The actor also returns `Busy` when it drops a message whose deadline has passed. Report that case as a timeout.
     let outcome = outcome.filter(|outcome| !matches!(outcome, Err(CallError::Busy)) || Instant::now() < deadline);
 
     match (&request, &outcome) {

@@ -1,4 +1,5 @@
-//! Carries out the calls that shards make to the rest of the cluster.
+//! Carries out the calls that shards make to the rest of the cluster: outbox deliveries, commands to workers, and
+//! questions to brokers. Shards cannot import the routing layer, so they call it through [`ClusterClient`].
 
 use std::sync::Arc;
 
@@ -90,6 +91,7 @@ impl ShardSender {
     /// # Errors
     /// Fails if the history is temporarily unavailable. The delivery is then retried.
     async fn read_child_outcome(&self, child: &EntityId, outcome: &mut ChildOutcome, deadline: Instant) -> Result<()> {
+        // The reply names no close event to read.
         if outcome.close_event_id == 0 {
             return Ok(());
         }

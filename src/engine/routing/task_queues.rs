@@ -1,4 +1,5 @@
-//! Lists a namespace's task queues.
+//! Lists a namespace's task queues, for `ListTaskQueues` and for visibility queries that look for runs without a
+//! worker.
 //!
 //! # Contract
 //! A page contains every selected queue that has a waiting task or a recent poller; otherwise the call fails. The data
@@ -7,7 +8,8 @@
 //! - The brokers report only the pollers, because a broker forgets a queue when the queue moves or is evicted.
 //! - Nexus tasks are reported by the nodes on which their callers wait.
 //! - A fully busy worker does not poll, so it is known only from its worker heartbeats. If it sends no heartbeats, the
-//!   only sign of it is a long-running activity attempt, which the shards report.
+//!   only sign of it is a long-running activity attempt, which the shards report. The code calls this a *silent
+//!   attempt*.
 //!
 //! A queue is reported to have no worker only if it has no such attempt, and no recent poll or heartbeat can have been
 //! lost.
@@ -103,7 +105,8 @@ impl NamespaceData {
         let now = self.queues.wall();
         let mut knows_all_workers = false;
         if queues.iter().flat_map(|queue| queue.versions.values()).any(is_unserved)
-            // Without memory for the heartbeats, the list is still right about tasks and polls.
+            // Without memory for the heartbeats, the list is still right about tasks and polls, so ignore a failure to
+            // list the workers.
             && let Ok(workers) = self.workers.list(&selection.namespace_id).await
         {
             add_busy_workers(&mut queues, &workers.heartbeats, now);
@@ -122,8 +125,8 @@ impl NamespaceData {
         Ok((queues, next))
     }
 
-    /// Resolves the tests of [`NO_WORKER`] in `filter` with the workers that are present now. Returns `None` if it has
-    /// no such test. A queue in an unknown state counts as served.
+    /// Replaces each comparison of the search attribute [`NO_WORKER`] in `filter` with the queues that have no worker
+    /// now. Returns `None` if the filter has no such comparison. A queue in an unknown state counts as served.
     ///
     /// # Errors
     /// Those of [`NamespaceData::task_queues`], and `FAILED_PRECONDITION` if there are too many queues to list.
@@ -274,7 +277,8 @@ impl NamespaceData {
     }
 }
 
-/// Returns the first pages of the lists that have the queues which `probes` ask for.
+/// Returns the selections that list the queues which `probes` ask for: one for each named queue if there are only a
+/// few, and otherwise one for the whole namespace.
 fn selections_for(namespace_id: &str, probes: &[IndexProbe]) -> Vec<QueueSelection> {
     let all = QueueSelection {
         namespace_id: namespace_id.to_owned(),
@@ -282,7 +286,8 @@ fn selections_for(namespace_id: &str, probes: &[IndexProbe]) -> Vec<QueueSelecti
         ..QueueSelection::default()
     };
     let named = probes.iter().map(|probe| match probe {
-        // The entries of the exact name come first, one for each kind of task.
+        // Queues are selected by prefix. The entries of the exact name come first, one for each kind of task, so a page
+        // of four has them all.
         IndexProbe::Is(Value::Text(value)) if probes.len() <= NAMED_QUEUES_MAX => {
             let (_, name) = queue_of_value(value).filter(|(_, name)| !name.is_empty())?;
             Some(QueueSelection {
@@ -318,7 +323,8 @@ fn is_abandoned(load: &QueueLoad) -> bool {
     is_unserved(load) && !load.has_silent_attempts
 }
 
-/// Counts the workers that run tasks of a version as its pollers, if it has no others. `queues` are in a page's order.
+/// If a queue's version has waiting tasks and no pollers, counts the workers that are running its tasks as its pollers.
+/// `queues` are in a page's order.
 fn add_busy_workers(queues: &mut [ListedQueue], heartbeats: &[WorkerHeartbeat], now: UnixNanos) {
     let is_alive = |worker: &&WorkerHeartbeat| {
         let age = now.saturating_sub(worker.heartbeat_time.as_ref().map_or(0, nanos));

@@ -7,7 +7,8 @@
 //!
 //! A list is searched in *rounds* of bounded cost. A round that does not fill the page ends at a *horizon*, the sort
 //! key up to which it has found every match, and the next round continues from there. So if matches are rare, a list
-//! can return a short page instead of missing its deadline.
+//! can return a short page instead of missing its deadline. Cost is measured in index rows visited, and is limited for
+//! each *range* of index keys that a shard scans (`src/engine/visibility/search.rs`).
 
 mod audit;
 mod serve;
@@ -42,7 +43,7 @@ const SHORT_ROUND: Duration = Duration::from_millis(500);
 /// Maximum bytes of query text in flight to shards. A large query is therefore sent to only a few shards at once.
 const QUERY_FAN_OUT_BYTES: usize = 2 << 20;
 
-/// Runs visibility queries and audits across all shards, and serves this node's part of them.
+/// Runs visibility queries and audits (checks of the index) across all shards, and serves this node's part of them.
 #[derive(Debug)]
 pub struct VisibilityClient {
     router: Router,
@@ -109,6 +110,7 @@ impl VisibilityClient {
             after,
             ..self.query(namespace_id, filter)
         };
+        // Stop searching when a quarter of the time is left, so that a short page still arrives in time.
         let shorten_at = deadline - deadline.saturating_duration_since(Instant::now()) / 4;
         measured(
             "ListWorkflowExecutions",
@@ -183,9 +185,9 @@ impl VisibilityClient {
         .await
     }
 
-    /// Returns the next matches of a scan, from the shard that owns the slot at which the scan continues. The page has
-    /// fewer than twice `page_size` rows and may be empty. The scan is complete when the page's `next` position reaches
-    /// the scan's `end_slot`.
+    /// Returns the next matches of a *scan*, which visits the matching workflows in slot order for a batch job, from
+    /// the shard that owns the slot at which the scan continues. The page has fewer than twice `page_size` rows and may
+    /// be empty. The scan is complete when the page's `next` position reaches the scan's `end_slot`.
     ///
     /// # Errors
     /// The same as for [`VisibilityClient::list`].
@@ -347,7 +349,8 @@ impl Merged {
         self.trim();
     }
 
-    /// Continues with the rows of the next round. A run that has closed meanwhile can be in both.
+    /// Continues with the rows of the next round. A run that has closed meanwhile can be in both rounds, and is kept
+    /// only once.
     fn append(&mut self, mut next: Self) {
         let run_id = |row: &list_page::Row| row.visibility.as_ref().map(|run| run.run_id.clone());
         let known: BTreeSet<_> = self.rows.iter().map(|(row, _)| run_id(row)).collect();

@@ -1,4 +1,5 @@
-//! Workflow updates and resets, which combine an entity call with history reads.
+//! Workflow updates and resets, which combine an entity call with history reads. The frontend's handlers for those RPCs
+//! call this.
 
 use std::sync::Arc;
 
@@ -125,6 +126,7 @@ impl WorkflowClient {
         deadline: Instant,
     ) -> Result<UpdateWorkflowExecutionResponse> {
         let outcome = match status.outcome {
+            // The update has completed, but the reply names only the event that holds its outcome.
             None if status.completed_event_id != 0 => Some(
                 self.read_outcome(entity, &status.run_id, status.completed_event_id, deadline)
                     .await?,
@@ -152,7 +154,7 @@ impl WorkflowClient {
             Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(completed)) => {
                 Ok(completed.outcome.unwrap_or_default())
             }
-            // Retention may remove the run at any time.
+            // Retention may remove the run at any time, even between the entity's reply and this read.
             _ => Err(reply::not_found(
                 "the update's outcome is no longer in the workflow's history",
             )),
@@ -164,7 +166,7 @@ impl WorkflowClient {
     /// `reset` has no histories yet, and `settings` are those of the namespace.
     ///
     /// # Errors
-    /// Fails as [`Router::call`] does, or with `UNAVAILABLE` if the history outruns each of ten attempts.
+    /// Fails as [`Router::call`] does, or with `UNAVAILABLE` if the history gains events during each of ten attempts.
     pub async fn reset_workflow(
         &self,
         entity: &EntityId,

@@ -1,9 +1,10 @@
 //! The actor: the loop that processes all requests of a shard on its leader. It takes messages from the mailbox,
 //! decides them, commits a batch and sends the replies. To *decide* a message is to run it against its entity and add
-//! the resulting writes to the batch.
+//! the resulting writes to the batch. A message is *ready* once its entity is loaded, unless the entity is *blocked*,
+//! which means that it waits for a read from the store or for a metadata read barrier.
 //!
-//! `host.rs` creates a new actor for each *epoch*. An epoch lasts until leadership changes, a commit fails, or the
-//! actor ends it deliberately (`actor/phase.rs`).
+//! `host.rs` creates a new actor for each epoch. An epoch lasts until leadership changes, a commit fails, or the actor
+//! ends it deliberately (`actor/phase.rs`).
 //!
 //! The actor only orchestrates. Its state is divided among components in the sibling modules, none of which can see the
 //! actor. The child modules hold the operations that span several components.
@@ -80,16 +81,18 @@ use crate::metadata::MetaView;
 pub use self::hand_over::SoftStarts;
 pub use self::recover::Channels;
 
-/// Maximum number of messages that the actor takes from each lane in one pass over the mailbox.
+/// Maximum number of messages that the actor takes from each lane (the queue for one class of request) in one pass over
+/// the mailbox.
 const TAKE: [(Lane, usize); 4] = [
     (Lane::Completions, 512),
     (Lane::Changes, 256),
     (Lane::Starts, 256),
     (Lane::Reads, 256),
 ];
-/// Backpressure: starts stay in the mailbox while this many messages are ready.
+/// Backpressure: workflow starts stay in the mailbox while this many messages are ready.
 const STARTS_READY_MAX: usize = 128;
-/// A step counts as short if its input and its entity use at most this much memory.
+/// A step counts as short if its input and its entity use at most this much memory. A short step runs directly on the
+/// async thread (see `decide_batch`).
 const SHORT_INPUT_BYTES: usize = 256 << 10;
 const SHORT_ENTITY_BYTES: usize = 1 << 20;
 /// The limit for a step that only starts, heartbeats or completes one task. Such a step takes longer on a large entity
@@ -129,7 +132,8 @@ pub struct Actor {
 /// Brings entities into the cache, and limits the memory that they use there.
 struct Loading {
     fetcher: Fetcher,
-    /// The entities that are blocked until their cold rows, which are not loaded with the entity, can be looked up.
+    /// The entities that are blocked until their *cold rows* can be looked up. Those rows record old signals and
+    /// updates, and are not loaded with the entity.
     cold_lookups: Vec<EntityKey>,
     cache_budget: CacheBudget,
 }
@@ -153,7 +157,8 @@ struct Mirrors {
     deadlines: Deadlines,
     backlog: Backlog,
     permits: Permits,
-    /// Permits cannot be evicted, so they reduce the memory that is left for backlogs.
+    /// The memory charge for `permits`, which count running attempts for concurrency limits. Permits cannot be evicted,
+    /// so they reduce the memory that is left for backlogs.
     permits_charge: Charge,
     outbox: Outbox,
     quotas: ShardQuotas,
@@ -165,7 +170,7 @@ struct Mirrors {
 struct WaitingCallers {
     queries: Queries,
     update_waits: UpdateWaits,
-    /// When their timeouts are next checked.
+    /// When the timeouts of these callers are next checked.
     expire_at: Instant,
 }
 
@@ -196,7 +201,7 @@ impl Actor {
                 self.upkeep.wakes.restart_grace_period();
             }
 
-            // Check here too, because a busy shard never reaches `wait`.
+            // `wait` also handles requests to offer tasks again, but a busy shard never reaches `wait`.
             if self.channels.reoffer.notified().now_or_never().is_some() {
                 self.offer_again();
             }
@@ -237,7 +242,8 @@ impl Actor {
                 continue;
             }
 
-            // Offers and messages that were recovered or read from the store do not depend on a batch.
+            // Offers and messages that were recovered or read from the store do not depend on a batch, so send them
+            // although nothing was committed.
             self.dispatch();
             if !self.ready.is_empty() || !self.channels.mailbox.is_empty() {
                 // An empty batch commits without awaiting anything, so yield to let other tasks use this thread.
@@ -481,8 +487,8 @@ impl Actor {
 
     fn trim_cache(&mut self) {
         if self.loading.cache_budget.trim(&mut self.entities) {
-            // The cache is still too large. An entity with a soft start cannot be evicted, so persist the soft starts.
-            // Skip speculative tasks, because their updates keep the entity in the cache anyway.
+            // The cache is still too large after evicting. An entity with a soft start cannot be evicted, so persist
+            // the soft starts. Skip speculative tasks, because their updates keep the entity in the cache anyway.
             let is_normal = |entity: &&machine::Entity| entity.current().is_some_and(|run| run.speculative.is_none());
             let ids: Vec<_> = self
                 .entities

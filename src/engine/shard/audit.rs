@@ -29,7 +29,7 @@ pub trait RemovalLog: std::fmt::Debug + Send + Sync {
     /// or `None` if that fails or times out.
     fn begin_removals<'a>(&'a self, removals: &'a [Removal]) -> BoxFuture<'a, Option<u64>>;
 
-    /// Records whether the removals that began with the number `first` are known to have committed.
+    /// Records whether the removals for which `begin_removals` returned `first` are known to have committed.
     fn finish_removals(&self, first: u64, removals: &[Removal], is_committed: bool);
 
     /// Adds committed removals to the periodic summaries.
@@ -165,7 +165,8 @@ impl Cause {
 
 /// Returns the removals of a step on the entity `before`.
 pub(super) fn of_step(meta: &MetaView, before: &Entity, input: &Input, step: &Step) -> Vec<Removal> {
-    // A staged run was never visible, and an imported run was closed in another cluster.
+    // A staged run was never visible, and an imported run was closed in another cluster. So neither counts as a
+    // termination here.
     let is_copied = matches!(input.kind, Some(Kind::Import(_) | Kind::Stage(_)));
     let was_open = |run_id: &str| before.runs.get(run_id).map(|run| run.is_running());
     let removal = |row: &Row| {

@@ -21,16 +21,17 @@ use super::{EntityKey, ShardContext, deadlines};
 #[derive(Debug)]
 pub enum Event {
     /// The completed fetches, the fetches postponed to limit memory use, and the memory charge for the completed ones.
+    /// A *fetch* loads an entity or some of its runs.
     Loaded(Vec<(EntityKey, Result<Loaded, Error>)>, Vec<Fetch>, Charge),
     /// A scan of deadline rows has finished.
     Deadlines(Result<deadlines::ScanResult, Error>),
     /// A page of the tasks of earlier epochs was read.
     Tasks(Result<TaskPage, Error>),
-    /// A page of the messages of earlier epochs was read.
+    /// A page of the outbox messages of earlier epochs was read.
     Outbox(Result<OutboxPage, Error>),
-    /// The permits of earlier epochs were read.
+    /// The permits of earlier epochs were read. They count running attempts for concurrency limits.
     Permits(Result<Box<Permits>, Error>),
-    /// The usage counters were read.
+    /// The counters of quota usage were read.
     Usage(Result<UsageById, Error>),
     /// A page of a retention sweep was read. The second field is how long that took.
     Expired(Result<Swept, Error>, Duration),
@@ -42,7 +43,7 @@ pub enum Event {
     Barrier(EntityKey, bool),
     /// The metadata read barrier before a retention sweep has passed (`true`) or failed.
     SweepBarrier(bool),
-    /// An erasure has been planned.
+    /// The keys have been found that a deletion without the state machine must remove (`erase.rs`).
     ErasurePlan(EntityKey, Result<Box<ErasurePlan>, Error>),
     /// The quarantine index has been scanned.
     Quarantined(Result<Quarantined, Error>),

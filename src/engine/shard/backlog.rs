@@ -3,7 +3,8 @@
 //!
 //! # Contract
 //! The backlog mirrors the task rows. For each priority and fairness key, it holds a limited number of the oldest tasks
-//! in memory (the *window*). The remaining tasks are only counted, and are read from the store as the window drains.
+//! in memory (the *window*). The remaining tasks are only counted, and are read from the store by *refills* as the
+//! window drains.
 //!
 //! A task stays on offer until its row is deleted or a soft start takes it. If the soft start is undone,
 //! [`Backlog::give_back`] makes the task available again. A task is offered only after all more urgent tasks of its
@@ -14,10 +15,10 @@
 //! Each offer names the deployment version that the task goes to. When the routing changes, [`Backlog::reroute`] offers
 //! the affected tasks again. No row is rewritten.
 //!
-//! A queue with a concurrency limit offers all of its priorities at the same time, and *spills* (drops from memory) the
-//! tasks of fairness keys that are at their limit. A queue with a rate limit per key also offers all priorities, and
-//! gives keys with many tasks their own share of the window. Otherwise the tasks that cannot start would keep those of
-//! other keys from reaching the broker.
+//! A queue with a concurrency limit offers all of its priorities at the same time, and spills the tasks of fairness
+//! keys that are at their limit. A queue with a rate limit per key also offers all priorities, and gives keys with many
+//! tasks their own share of the window. Otherwise the tasks that cannot start would keep those of other keys from
+//! reaching the broker.
 //!
 //! Each offer also reports the queue's backlog, by the version that its tasks go to. The broker subtracts the tasks
 //! that it dispatches. If tasks disappear in another way, for example because their workflow closes, the shard sends an
@@ -75,7 +76,7 @@ const SHORT_WALK_QUEUES: usize = 8_192;
 #[derive(Debug, Default)]
 pub struct Backlog {
     queues: HashMap<QueueKey, Queue>,
-    /// The metadata that the routes of the levels come from.
+    /// The metadata from which each level takes its *route*: the deployment versions that its tasks go to.
     meta: Arc<MetaView>,
     /// Queues that have changed since [`Backlog::take_work`].
     changed: Vec<QueueKey>,
@@ -83,7 +84,7 @@ pub struct Backlog {
     taken: HashMap<(Arc<str>, i64), (String, TaskKey)>,
     /// Queues that the current round has yet to visit, in reverse order.
     round: Vec<(QueueKey, Round)>,
-    /// The round that has to follow the current one.
+    /// The round that must follow the current one, if another was requested meanwhile.
     another_round: Option<Round>,
     /// When the round continues; `None` if no round is in progress.
     round_at: Option<Instant>,
@@ -98,7 +99,8 @@ pub struct Backlog {
     reads: usize,
     /// `None` once the rows of earlier epochs have been read.
     recovery: Option<Recovery>,
-    /// Whether the next announcement must name every namespace.
+    /// Whether the next announcement must name every namespace that has a queue, and not only those with evicted
+    /// queues.
     announces_all: bool,
     /// See [`Backlog::take_spill_changes`].
     spill_changes: Vec<(QueueKey, Vec<SpilledFlow>)>,
@@ -132,9 +134,11 @@ struct Queue {
     needs_digest: bool,
     /// The number of tasks that the broker believes to wait here.
     reported: u64,
-    /// Whether the broker believes that the queue is crowded.
+    /// Whether the broker believes that the queue is *crowded*: fairness keys at their concurrency limit may keep other
+    /// keys from being offered.
     is_reported_crowded: bool,
-    /// Whether the next offer must be sent even without tasks, because the broker knows spilled ones only by number.
+    /// Whether the next offer must be sent even without tasks, because the queue has spilled tasks, and the broker
+    /// learns of those only from the offer's counts.
     needs_report: bool,
     /// The size of its spilled flows in bytes, as of the last [`Backlog::take_work`].
     spilled_bytes: usize,
@@ -166,7 +170,8 @@ impl Backlog {
         if let Some((namespace_id, taken)) = self.taken.remove(&(Arc::clone(&position.run_id), position.event))
             && taken != *key
         {
-            // The task has moved, or was claimed by an outdated offer.
+            // The task was taken under a different key than its row has now: it has moved, or was claimed through an
+            // outdated offer. So drop the entry under the old key.
             self.level_of(&namespace_id, &taken).forget(&TaskPosition::of(&taken));
         }
         if let Some(recovery) = &mut self.recovery {
@@ -276,7 +281,7 @@ impl Backlog {
 
     /// Returns whether a round would have nothing to send, and no memory to release.
     pub fn is_idle(&self) -> bool {
-        // An empty share is charged one byte.
+        // An empty backlog is still charged one byte of its share of memory.
         self.queues.is_empty() && self.evicted.is_empty() && self.share.bytes() <= 1
     }
 
@@ -295,8 +300,9 @@ impl Backlog {
             self.changed.push(key.clone());
         }
         queue.needs_report = queue.has_spilled_flows();
-        // A digest would make the broker drop the tasks that are not in memory here. Sticky tasks are offered again, so
-        // that the broker reports them if their worker has gone.
+        // A digest would make the broker drop the tasks that are not in memory here, so a queue that may be incomplete
+        // sends offers instead. Sticky tasks are offered again, so that the broker reports them if their worker has
+        // gone.
         let has_sticky = || {
             queue
                 .levels
@@ -330,7 +336,7 @@ impl Backlog {
         {
             self.round = self.walk(|backlog| backlog.keys_round_robin().into_iter().map(|key| (key, round)).collect());
             self.announces = true;
-            // Other shards may have grown, or this one may have drained.
+            // Recompute this shard's share of memory: other backlogs may have grown, or this backlog may have drained.
             self.share.invalidate();
         }
         let mut queues = 0;
@@ -400,7 +406,8 @@ impl Backlog {
             let mut changes = Vec::new();
             queue.take_spill_changes(&mut changes);
             refills.extend(queue.begin_reading(&key));
-            // These are the recalls that need no read.
+            // `begin_reading` has handled the broker's requests to read spilled flows back. Collect the ones that
+            // needed no read.
             queue.take_spill_changes(&mut changes);
             self.spilled_bytes -= queue.spilled_bytes;
             queue.spilled_bytes = queue.levels.values().map(|level| level.spilled_bytes()).sum();
@@ -421,8 +428,9 @@ impl Backlog {
         (offers, refills)
     }
 
-    /// Returns the offers of the queues that have new tasks, whose rows need not be applied yet. Limited queues are
-    /// left out, because their offers must follow the shard's permit reports.
+    /// Returns the offers of the queues that have new tasks, whose rows need not be applied yet. Queues with a
+    /// concurrency limit are left out, because their offers must follow the shard's reports of running attempts
+    /// (`permits.rs`).
     pub fn take_early_offers(&mut self, group_id: u64, meta: &MetaView) -> Vec<Offer> {
         let mut offers = Vec::new();
         if !self.meta.shares_deployments(meta) {
@@ -511,7 +519,7 @@ impl Queue {
         let is_limited = limits.has_concurrency_limit || limits.has_rate_limit;
         let mut tasks = Vec::new();
         for is_ramped in [false, true] {
-            // The key version that has a more urgent task outside the window.
+            // The key version that has a more urgent task which is not on offer yet. Its less urgent levels must wait.
             let mut blocked = None;
             for (level_key, level) in &mut self.levels {
                 if blocked == Some(&level_key.version) {
@@ -569,7 +577,8 @@ impl Queue {
         })
     }
 
-    /// Returns whether fewer tasks wait than the broker believes. Those that were evicted still wait.
+    /// Returns whether fewer tasks wait than the broker believes. Always false for a queue that may have been evicted,
+    /// because evicted tasks still wait but are not counted.
     fn has_shrunk(&self) -> bool {
         let backlogs = self.levels.values().flat_map(|level| level.backlogs());
         self.reported > 0 && !self.is_partial && backlogs.map(|(_, backlog)| backlog.count).sum::<u64>() < self.reported
@@ -591,7 +600,8 @@ impl Queue {
             }
         }
         if sums.is_empty() {
-            // A broker would mistake an offer without any backlog entry for the offer of a query.
+            // A broker would mistake an offer without any backlog entry for the offer of a query, so add an empty
+            // entry.
             sums.insert(("", LEVEL_DEFAULT), LevelBacklog::default());
         }
         self.reported = sums.values().map(|backlog| backlog.count).sum();

@@ -4,7 +4,8 @@
 //! The store reports how far compactions are behind as its *pressure*. Under pressure, the workflow starts of each
 //! namespace are spaced out, in proportion to their size. The spacing grows with the square of the pressure, so the
 //! rate settles where compactions keep up. A namespace that stays below that rate is not affected, and neither is
-//! running work. A start that would wait for too long is rejected.
+//! running work. A start that would wait for too long is rejected. `Shard::call` applies this before a start enters the
+//! mailbox.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 
 /// The spacing of small starts at full pressure.
 const SPACING_MAX: Duration = Duration::from_millis(10);
-/// A start counts once more for each this many bytes.
+/// A large start counts as one additional start for every this many bytes.
 const BYTES_PER_START: usize = 16 << 10;
 /// The longest wait, unless half of the time to the start's deadline is shorter.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -47,6 +48,7 @@ impl Backpressure {
             return None;
         }
         let starts = u32::try_from(1 + bytes / BYTES_PER_START).unwrap_or(u32::MAX);
+        // `pressure` is in percent, so its square is in parts of 10,000.
         *next = Some(turn + SPACING_MAX * starts * u32::from(pressure).pow(2) / 10_000);
         Some(turn)
     }

@@ -2,7 +2,9 @@
 //!
 //! # Contract
 //! An entity stays cached while it is recently used or has in-memory state that something depends on: a soft start, a
-//! waiting query, update or history reader, or an unapplied write.
+//! waiting query, update or history reader, or an unapplied write. An entity is *pinned* if anything other than a
+//! history reader depends on it. It is *blocked* while its messages wait for a read from the store or for a metadata
+//! read barrier.
 //!
 //! The cache has a young and an old generation, and using an entity moves it to the young one. When the young
 //! generation fills up, the entities still in the old generation are dropped unless something depends on them, and the
@@ -53,7 +55,7 @@ pub struct CachedEntity {
     pub failures: u32,
     /// Whether the entity was changed by a batch that is not applied yet.
     pub in_flight: bool,
-    /// Where its next message is.
+    /// Whether it has a message that is ready to be decided.
     pub turn: Turn,
     /// Run ids known not to exist.
     pub unknown_runs: BTreeSet<String>,
@@ -67,11 +69,11 @@ pub struct CachedEntity {
 /// could be evicted and reloaded endlessly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Turn {
-    /// It has none.
+    /// The entity has no ready message.
     Idle,
-    /// It has one.
+    /// The entity has a ready message.
     Ready,
-    /// It has one that has already waited for a metadata read barrier.
+    /// The entity has a ready message that has already waited for a metadata read barrier.
     ReadyAfterBarrier,
 }
 
@@ -159,12 +161,12 @@ pub struct RecentEvents {
 }
 
 impl RecentEvents {
-    /// Returns the encoded size of the cached batches.
+    /// Returns the encoded size of the cached event batches.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Adds a batch and evicts the oldest beyond the limit. A batch of a different run clears the cache first.
+    /// Adds an event batch and evicts the oldest beyond the limit. A batch of a different run clears the cache first.
     pub fn push(&mut self, written: WrittenHistory) {
         if self.run_id != written.run_id {
             *self = Self {
@@ -182,13 +184,14 @@ impl RecentEvents {
         }
     }
 
-    /// Returns the batch that consists of the events `first..end`, if it is cached.
+    /// Returns the event batch that consists of the events `first..end`, if it is cached.
     pub fn batch(&self, run_id: &str, first: i64, end: i64) -> Option<&Bytes> {
         let (batch_end, bytes) = self.batches.get(&first)?;
         (self.run_id == run_id && *batch_end == end).then_some(bytes)
     }
 
-    /// Returns a page of events `first..end` and the next page's first event id, if the events are cached.
+    /// Returns a page of events `first..end` and the next page's first event id (0 on the last page), if the events are
+    /// cached.
     pub fn page(&self, run_id: &str, first: i64, end: i64, max_events: i64) -> Option<(Vec<Bytes>, i64)> {
         if self.run_id != run_id {
             return None;
@@ -435,7 +438,8 @@ impl EntityCache {
                     self.young.insert(key, entry);
                 }
             }
-            // Pinned entries do not count, or new entities would be evicted before they are used.
+            // Pinned entries do not count towards the size of the generation. Otherwise new entities would be evicted
+            // before they are used.
             self.full_at = self.young.len() + self.max / 2;
         }
     }

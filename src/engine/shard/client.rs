@@ -22,7 +22,8 @@ pub trait ClusterClient: Debug + Send + Sync {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Reply, Rejection>>;
 
-    /// Tells the worker that polls the control queue `queue` to cancel these attempts. The command may be lost.
+    /// Tells the worker that polls `queue` to cancel these activity attempts. `queue` is the worker's control queue, on
+    /// which it receives commands from the server. The command may be lost.
     fn cancel_activities<'a>(
         &'a self,
         namespace_id: &'a str,

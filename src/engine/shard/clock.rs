@@ -24,8 +24,8 @@ impl ShardTime {
         }
     }
 
-    /// Advances the clock to `wall` and returns it. While the clock is ahead of `wall`, it advances at the monotonic
-    /// rate.
+    /// Advances the clock to `wall`, and returns the new time. While the clock is ahead of `wall`, it instead advances
+    /// at the monotonic rate.
     pub fn read(&mut self, wall: UnixNanos) -> UnixNanos {
         let passed = UnixNanos::try_from(self.read_at.elapsed().as_nanos()).unwrap_or(0);
         self.read_at = Instant::now();

@@ -1,14 +1,15 @@
 //! Tracks when entities must be woken. Near deadlines are kept in memory; the rest stay in the deadline rows.
 //!
 //! # Contract
-//! [`Deadlines::due`] returns every entity whose deadline row or soft (in-memory) deadline is due.
+//! [`Deadlines::due`] returns every entity whose deadline row or *soft deadline* is due. A soft deadline exists only in
+//! memory, and says when a soft start must be persisted. The actor sends each such entity a wake message.
 //!
 //! The *horizon* is a time up to a minute ahead, and rows that are due before it are *near*. A slot's rows are read
 //! only when they become near, so slots are never polled. If the near rows exceed the shard's share of memory, the rows
 //! that are due last are evicted, and are read again as the earlier ones fire.
 //!
-//! Rows fire in the order of their times, except that namespaces with many overdue rows take turns with the others
-//! (`deadlines/lanes.rs`).
+//! Rows fire in the order of their times, except that namespaces with many overdue rows are moved to *lanes* of their
+//! own, which take turns with the others (`deadlines/lanes.rs`).
 //!
 //! A namespace is *frozen* while it is soft-deleted or held for a migration. Its rows stay in the store, but scans skip
 //! them and the actor drops their wakes. All slots are read again when a namespace *thaws*, that is, stops being
@@ -40,11 +41,13 @@ const HORIZON: Duration = Duration::from_secs(60);
 /// Maximum number of entities woken at a time. No more are woken while this many wakes are in flight, so that a restart
 /// with many overdue timers does not starve other work.
 pub const WAKES_MAX: usize = 256;
-/// Maximum number of due rows that one call examines while skipping deferred namespaces.
+/// Maximum number of due rows that one call examines while skipping the namespaces that the actor has deferred
+/// (`ready.rs`).
 const SCANNED_MAX: usize = 32_768;
 /// Maximum size of the rows that one scan returns, so that the first timers fire soon however many are due.
 const SCAN_BYTES_MAX: usize = 2 << 20;
-/// Maximum number of rows of other lanes or frozen namespaces that one scan passes in a slot. The next continues there.
+/// Maximum number of rows of other lanes or frozen namespaces that a scan skips in one slot. The next scan continues
+/// where it stopped.
 const PASSED_PER_SLOT_MAX: usize = 512;
 
 /// Each slot with the row to start at, or `None` to start at its first row.
@@ -73,7 +76,7 @@ pub struct Deadlines {
 /// A request to read deadline rows.
 #[derive(Debug)]
 pub struct Scan {
-    /// The slots to read for each lane, and the namespaces that have their own.
+    /// The slots to read for each lane, and the namespaces that have their own lane.
     lanes: Vec<Starts>,
     namespaces: Vec<String>,
     horizon: UnixNanos,
@@ -163,7 +166,8 @@ impl Deadlines {
         self.frozen.contains(entity.namespace_id())
     }
 
-    /// Returns the earliest deadline in memory, or 0 if [`Deadlines::next_scan`] has rows to reload.
+    /// Returns the earliest deadline in memory, or 0 if [`Deadlines::next_scan`] has rows to reload. A time of 0 is
+    /// always in the past, so the actor wakes up immediately.
     pub fn next(&self) -> Option<UnixNanos> {
         if !self.is_scanning && (self.near.needs_reload() || !self.thawed.is_empty()) {
             return Some(0);
@@ -220,7 +224,7 @@ impl Deadlines {
     /// This call may advance the horizon. Rows reported afterwards count as near if they are due before the new
     /// horizon.
     pub fn next_scan(&mut self, now: UnixNanos) -> Option<Scan> {
-        // Settling takes the account's lock, so skip it when nothing has changed.
+        // Updating the memory charge takes the memory account's lock, so skip it when nothing has changed.
         let bytes = self.near.bytes();
         let evictions = self.near.take_evictions();
         if evictions > 0 || self.share.bytes() != bytes.max(1) {
@@ -234,9 +238,11 @@ impl Deadlines {
             return None;
         }
         let mut for_all = Starts::new();
+        // Advance the horizon when only a third of it is left.
         if now + nanos(HORIZON / 3) >= self.horizon {
             self.horizon = now + nanos(HORIZON);
-            // A scan from the slot's first key would pass the tombstones of all past deadlines.
+            // A scan from the slot's first key would pass the tombstones of all past deadlines, so start just before
+            // the slot's earliest known row.
             let start = |(slot, due): (Slot, UnixNanos)| (slot, Some((due.saturating_sub(1), EntityKey::new("", ""))));
             for_all.extend(self.far.extract_if(.., |_, due| *due < self.horizon).map(start));
         }

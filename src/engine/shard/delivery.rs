@@ -1,4 +1,7 @@
 //! Sends a started task, with the history events that it needs, to the node that holds its poll.
+//!
+//! The actor calls [`finish_claim`] once a claim is decided and committed. If the events are not cached, a background
+//! task reads them first, so the actor does not wait for the disk.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +32,7 @@ pub enum Delivery {
     Workflow(Box<WorkflowDelivery>),
     /// An activity task.
     Activity(Box<ActivityStarted>),
-    /// A direct query task.
+    /// A query that is sent as a task of its own, and not with a workflow task.
     Query(Box<QueryDelivery>),
 }
 
@@ -62,7 +65,8 @@ pub fn finish_claim(
         done,
         ..
     } = claim;
-    // After any other outcome the poll keeps waiting, and its own span may never be exported.
+    // Export the claim's spans only if the task has started. After any other outcome the poll keeps waiting, and the
+    // poll's span, which is their parent, may never be exported.
     if outcome == Outcome::Started
         && let Some(trace) = trace
     {
@@ -153,7 +157,8 @@ fn deliver(
     }
 }
 
-/// Reads events from the store, retrying for up to five seconds. Activities of one batch share a read.
+/// Reads events from the store, retrying for up to five seconds. Activities that one event batch scheduled share a
+/// read.
 async fn read(ctx: &ShardContext, slot: Slot, wanted: &EventRange, is_activity: bool) -> Option<EventPage> {
     let reader = EventReader {
         store: Arc::clone(&ctx.store),
@@ -194,13 +199,14 @@ impl Delivery {
                 .page(&wanted.run_id, wanted.first, wanted.end, wanted.max_events)
         });
         if let Some((batches, next_event_id)) = page {
-            // On failure the events stay missing. The reader task then fails too, and quarantines the entity.
+            // On failure the events stay missing. The background read in `deliver` then fails too, and quarantines the
+            // entity.
             drop(self.add_events(EventPage { batches, next_event_id }));
         }
         self
     }
 
-    /// Attaches an activity's scheduled event if it is missing and its batch is in the node's cache.
+    /// Attaches an activity's scheduled event if it is missing and its event batch is in the node's cache.
     fn add_cached_input(&mut self, ctx: &ShardContext, entity: &EntityId) {
         let (Self::Activity(_), Some(wanted)) = (&*self, self.missing_events()) else {
             return;

@@ -31,7 +31,8 @@ use super::due_runs::Floors;
 
 /// The most destinations of one namespace that have floors.
 const DESTINATIONS_MAX: usize = 1_024;
-/// The least time until the search for a destination that did not fit, in nanoseconds.
+/// When a destination is dropped because of [`DESTINATIONS_MAX`], its slots are searched after at least this many
+/// nanoseconds.
 const SEARCH_DELAY: i64 = 1_000_000_000;
 
 /// A destination of one namespace's calls. It has its own queue, concurrency limit and circuit breaker.
@@ -50,7 +51,7 @@ pub struct CallEpoch {
     pub group_id: u64,
     /// The epoch's calls.
     pub calls: Arc<DueCalls>,
-    /// Its sender is dropped when the epoch ends.
+    /// Closes when the epoch ends.
     pub ended: watch::Receiver<()>,
 }
 
@@ -70,7 +71,8 @@ pub struct NewCall {
     pub due: UnixNanos,
 }
 
-/// The destinations whose circuit breakers are open on this node, each with the time until which it is.
+/// The destinations whose circuit breakers are open on this node, each with the time until which its breaker stays
+/// open.
 #[derive(Debug, Default)]
 pub struct OpenCircuits(Mutex<BTreeMap<Destination, Instant>>);
 
@@ -91,6 +93,7 @@ struct Queue {
     floors: Floors,
     /// The queue does not get a turn before this time, even if it has due rows.
     not_before: UnixNanos,
+    /// When the queue is next served: its oldest floor, or `not_before` if that is later.
     turn: UnixNanos,
 }
 
@@ -195,7 +198,8 @@ impl DueCalls {
         .await
     }
 
-    /// Waits until `take` succeeds. Its error is the time at which to try again, even if nothing has changed.
+    /// Waits until `take` succeeds. The error of `take` is the time at which to try again even if nothing has changed,
+    /// or `None` to wait for a change.
     async fn wait<T>(
         &self,
         changed: &Notify,
@@ -243,6 +247,7 @@ impl DueCalls {
 
 impl State {
     fn now(&mut self) -> UnixNanos {
+        // With the earliest possible wall time, the clock only advances at the monotonic rate.
         self.clock.read(UnixNanos::MIN)
     }
 
@@ -264,7 +269,8 @@ impl State {
         Some(queue)
     }
 
-    /// Replaces the queue with the latest turn by searches, if the namespace has too many. Returns whether it did.
+    /// If the namespace has too many queues, drops the queue whose turn is last, and marks its slots for a search
+    /// instead. Returns whether it dropped one.
     fn evict_excess(&mut self, namespace_id: &Arc<str>) -> bool {
         let excessive = self
             .queues
@@ -323,7 +329,7 @@ impl OpenCircuits {
         self.0.lock().values().filter(|until| **until > now).count()
     }
 
-    /// If `reply` is a description, shows its calls to destinations with open breakers as blocked.
+    /// If `reply` describes a run, shows the run's calls to destinations with open breakers as blocked.
     pub(super) fn mark_blocked(&self, namespace_id: &str, reply: &mut Reply) {
         if matches!(
             reply.kind,

@@ -62,7 +62,8 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// A deletion that races with the scan for earlier rows makes this inexact, until the queue is next empty.
+    /// The number of due rows. A deletion that races with the scan for the rows of earlier epochs makes this inexact,
+    /// until the queue is next empty.
     runs: u64,
     floors: Floors,
     /// The oldest floor that the archiver has taken and not put back.
@@ -90,6 +91,7 @@ impl DueRuns {
 
     /// Estimates the shard's time. Due times are in that time, which may be ahead of the wall clock.
     pub fn now(&self) -> UnixNanos {
+        // With the earliest possible wall time, the clock only advances at the monotonic rate.
         self.clock.lock().read(UnixNanos::MIN)
     }
 
@@ -127,8 +129,8 @@ impl DueRuns {
         self.state.lock().is_complete = true;
     }
 
-    /// Waits for namespaces that have due runs and no worker, and returns their ids. Each stays claimed until
-    /// [`DueRuns::release`] succeeds. Cancel safe.
+    /// Waits for namespaces that have due runs and that the archiver is not working on, and returns their ids. Each
+    /// stays claimed until [`DueRuns::release`] succeeds. Cancel safe.
     pub async fn claim(&self) -> Vec<String> {
         self.new_queue.notified().await;
         let mut state = self.state.lock();
@@ -173,7 +175,7 @@ impl DueRuns {
         std::mem::take(&mut queue.floors)
     }
 
-    /// Returns the floors of the slots that still have rows, except for `kept`, which the archiver puts back later.
+    /// Takes back the floors of the slots that still have rows, except for `kept`, which the archiver puts back later.
     /// `error` says why archival is failing, and is empty if it is not.
     pub fn put_back(&self, namespace_id: &str, floors: Floors, kept: &Floors, error: &str) {
         if let Some(queue) = self.state.lock().queues.get_mut(namespace_id) {
@@ -183,7 +185,8 @@ impl DueRuns {
         }
     }
 
-    /// Returns the backlog of each namespace that has one, without names, and whether all rows have been counted.
+    /// Returns the backlog of each namespace that has one, with the namespace's name left empty, and whether all rows
+    /// have been counted.
     pub fn backlogs(&self, now: UnixNanos) -> (Vec<ArchiveBacklog>, bool) {
         let state = self.state.lock();
         let backlog = |(namespace_id, queue): (&String, &Queue)| {

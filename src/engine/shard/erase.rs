@@ -2,9 +2,10 @@
 //! machine cannot perform.
 //!
 //! # Contract
-//! A reader task plans the deletion from the store while the entity's messages wait; the actor then adds the plan to a
-//! batch. No row needs to be decodable. Outbox rows and receipts that are intact are kept, so acknowledged messages are
-//! still delivered exactly once. Parents, children, schedules and callbacks are not told that the run has ended.
+//! A background task plans the deletion from the store while the entity's messages wait; the actor then adds the plan
+//! to a batch (`actor/erasure.rs`). No row needs to be decodable. Outbox rows and receipts that are intact are kept, so
+//! acknowledged messages are still delivered exactly once. Parents, children, schedules and callbacks are not told that
+//! the run has ended.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -52,7 +53,7 @@ pub struct ErasurePlan {
     pub dues: Vec<UnixNanos>,
     /// Sequences of the outbox rows that are deleted.
     pub sends: Vec<u64>,
-    /// The change of the namespace's usage. If a run's head row cannot be decoded, its size is unknown and is not
+    /// The change of the namespace's quota usage. If a run's head row cannot be decoded, its size is unknown and is not
     /// subtracted.
     pub usage: Usage,
     /// The remainder of the entity; `None` if only a closed run is deleted.
@@ -181,7 +182,8 @@ fn current_runs(store: &dyn Read, slot: Slot, id: &EntityId) -> Result<BTreeSet<
 }
 
 impl ErasurePlan {
-    /// Deletes the runs' state, history, tasks, visibility rows and due rows.
+    /// Deletes the runs' state, history, tasks, visibility rows, pending Nexus calls, and the rows that mark them as
+    /// due for archival.
     fn plan_runs(&mut self, store: &dyn Read, slot: Slot, id: &EntityId) -> Result<(), Error> {
         let namespace_id = id.namespace_id.as_str();
         for run_id in &self.run_ids {
@@ -306,7 +308,8 @@ impl ErasurePlan {
             },
         )?;
         if let Some(last) = last_kept {
-            // Sequences start from the current time, so that none is ever reused.
+            // The entity's record is deleted, and with it the next outbox sequence number. Write a new record whose
+            // numbers start from the current time, so that no number is ever reused.
             let next_send = u64::try_from(now).unwrap_or(0).max(last.saturating_add(1));
             let record = Row::Entity(Some(record::Entity {
                 next_send,

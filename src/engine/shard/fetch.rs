@@ -41,7 +41,8 @@ pub struct Fetch {
     runs: Option<Vec<String>>,
     /// A run to load in addition to the entity's current one.
     also: Option<String>,
-    /// Cold rows to look up, each with its run id.
+    /// The *cold rows* to look up, each with its run id. They record old signals and updates, and are not loaded with
+    /// their run.
     cold: Vec<(String, ColdId)>,
 }
 

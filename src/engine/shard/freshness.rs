@@ -1,7 +1,6 @@
 //! Prevents stale metadata from causing a final decision.
 //!
-//! Each node has its own copy of the cluster's metadata, which can lag. A metadata *read barrier* waits until the copy
-//! has every change that was committed before the barrier began.
+//! Each node has its own copy of the cluster's metadata, which can lag.
 //!
 //! # Contract
 //! A step may reject or drop something because a namespace, search attribute or Nexus endpoint is missing from the
@@ -9,7 +8,7 @@
 //! then waits for a barrier, ahead of the entity's later messages, and is decided again. If the barrier fails, it gets
 //! a retryable error. Other entities are not delayed.
 //!
-//! A leader with stale metadata would still accept writes for a deleted namespace. A deletion therefore *fences* every
+//! A leader with stale metadata would still accept writes for a deleted namespace. A deletion therefore fences every
 //! shard before it frees the namespace's name or removes any data. To fence a shard, its leader passes a metadata read
 //! barrier and then commits its *meta index* (the last log index of the meta group that it has applied) to the shard's
 //! log. No later epoch starts on a node that has not applied that index.
@@ -50,7 +49,8 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// Lets the step mark silent attempts, until the shard has enough of them.
+    /// Lets the step record *silent attempts*, until the shard has enough of them. Those are long activity attempts on
+    /// workers that send no worker heartbeats (`permits.rs`).
     pub(super) fn with_permits(self, permits: &'a Permits) -> Self {
         Self {
             permits: Some(permits),
@@ -58,7 +58,7 @@ impl<'a> Lookup<'a> {
         }
     }
 
-    /// Returns whether the step looked for something that is missing from the view.
+    /// Returns whether the step looked for something that is missing from the metadata.
     pub fn missed(&self) -> bool {
         self.missed.get()
     }
@@ -149,6 +149,7 @@ impl NamespaceLookup for Lookup<'_> {
 
 /// Returns whether this node's metadata is older than the shard's last fence. If so, it must not run the actor.
 pub fn is_behind_fence(shard: &Group, meta: &Meta) -> bool {
-    // The fence is read first, because this node may be committing a newer one.
+    // Read the fence before the metadata's index. This node may be committing a newer fence, and in the other order it
+    // could appear to be behind its own fence.
     shard.cursor().meta_index > meta.applied() && !planted!(FenceForgotten)
 }

@@ -3,7 +3,8 @@
 //! Without this module, a shard would commit as soon as it could. Under a moderate load, nearly every request would get
 //! its own commit, and the commits would use all available CPU time. A short pause between commits frees that time. All
 //! shards of a node pause until the same instant, the end of the current *window*, so their entries share syncs, socket
-//! writes and wake-ups.
+//! writes and wake-ups. A *change* is a request that writes. A *slot* here is one of a worker's task slots, and not a
+//! hash slot.
 //!
 //! # Contract
 //! A batch waits only if both of these hold, so an idle node and a single caller get no added latency:
@@ -42,7 +43,8 @@ use super::ready::ReadyQueue;
 const WINDOW_FULL: Duration = Duration::from_millis(10);
 /// The longest window.
 const WINDOW_MAX: Duration = Duration::from_millis(25);
-/// A forwarded call lingers for up to this share of a window. With its leader's window, it waits for at most 30 ms.
+/// A call that this node forwards waits for up to this share of a window, to share a socket write with other calls.
+/// Together with its leader's window, it waits for at most 30 ms.
 const LINGER_SHARE: f64 = 0.2;
 /// The timer cannot measure a shorter pause.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -58,7 +60,8 @@ const SLOTS_FEW: f64 = 2.0;
 const STARTS_ENOUGH: f64 = 3.5;
 /// A backlog allows a window of this share of the time that its tasks wait.
 const TASK_WAIT_SHARE: f64 = 0.25;
-/// The changes in flight that each multiple of [`WINDOW_FULL`] requires, beside one batch in flight.
+/// To stretch a window to N times [`WINDOW_FULL`], the node needs N batches in flight, and N times this many changes in
+/// them.
 const CHANGES_PER_STRETCH: f64 = 4.0;
 /// The weight of the latest commit or task in the moving averages.
 const LATEST_WEIGHT: f64 = 0.125;
@@ -95,11 +98,12 @@ pub(super) struct ShardCommits {
 #[derive(Debug, Default)]
 struct State {
     busy_shards: usize,
-    /// Whether the node has committed no change since it became busy. The first one has met no other.
+    /// Whether the node has committed no change since it became busy. The first change after an idle period does not
+    /// count as concurrent.
     awaits_first_change: bool,
     /// The latest instant at which the node is known to have been busy.
     busy_at: Option<Instant>,
-    /// The batches in flight that have changes, and the number of those.
+    /// The number of batches in flight that have changes, and the total number of their changes.
     batches: usize,
     changes: usize,
     /// The tasks that have started since a commit ended.
@@ -115,12 +119,12 @@ struct Averages {
     changes: Rate,
     /// The tasks that start while the node is busy.
     starts: Rate,
-    /// Lower bounds on the number of callers, and on that of the workers' slots.
+    /// Lower bounds on the number of callers, and on the number of the workers' task slots.
     callers: Peak,
     slots: Peak,
     /// The window that the wait of started tasks allows, as a share of [`WINDOW_MAX`].
     backlog: f64,
-    /// By how many times its own length the window is stretched.
+    /// The length that is added to the window, as a multiple of its unstretched length.
     extension: f64,
     /// The CPU pressure on the threads that commit.
     pressure: f64,
@@ -187,7 +191,7 @@ impl ShardCommits {
         }
         let end = match state.window_end {
             Some(end) if now < end => return Some(end),
-            // The other shards have just begun to commit. This one joins them, unless it has had its entry.
+            // The other shards have just begun to commit. Join them, unless this shard is already one of them.
             Some(end) if now < end + PAUSE_MIN && self.began_at.is_none_or(|at| at < end) => return None,
             Some(end) if now + PAUSE_MIN <= end + window => end + window,
             _ => now,
@@ -250,7 +254,7 @@ impl Drop for ShardCommits {
 }
 
 impl State {
-    /// Accounts for the time up to `now`. Shards read the clock before they lock, so that may be slightly in the past.
+    /// Accounts for the time up to `now`. Shards read the clock before they lock, so `now` may be slightly in the past.
     fn advance(&mut self, now: Instant) {
         let passed = self
             .busy_at
@@ -293,7 +297,8 @@ impl Averages {
         let usual = WINDOW_FULL.mul_f64(self.changes.share_of(&CHANGE_RATES) * (1.0 + self.extension));
         let for_callers = self.changes.time_for(self.callers.spare(CALLERS_FEW)).max(self.backlog);
         let starts = self.slots.spare(SLOTS_FEW).min(STARTS_ENOUGH * (1.0 + self.extension));
-        // Workers whose tasks hardly wait are not short of slots.
+        // Workers whose tasks hardly wait are not short of slots. So the smaller the backlog, the less the slots limit
+        // the window.
         let for_workers = self.starts.time_for(starts) + (1.0 - self.backlog).max(0.0);
         let longer = for_callers.min(for_workers).min(1.0) * self.changes.share_of(&CONCURRENT_RATES);
         usual.max(WINDOW_MAX.mul_f64(longer))
@@ -305,7 +310,8 @@ impl Peak {
         self.0 = self.0.max(count.min(PEAK_MAX) as f64);
     }
 
-    /// Returns how many may wait for a window, if a `few` are always needed.
+    /// Returns how many of the callers or slots may wait for the end of a window, if a `few` of them must always stay
+    /// active.
     fn spare(&self, few: f64) -> f64 {
         (self.0 - few).max(0.0)
     }
@@ -327,8 +333,8 @@ impl Rate {
     }
 }
 
-/// Returns whether the ready messages make a small batch that can wait. A claim cannot, because it occupies one of a
-/// worker's few polls.
+/// Returns whether the ready messages make a small batch that can wait. A batch with a claim cannot wait, because it
+/// occupies one of a worker's few polls.
 pub fn can_wait(ready: &ReadyQueue) -> bool {
     (1..MESSAGES_ENOUGH).contains(&ready.len())
         && ready.deferred_len() == 0

@@ -1,4 +1,5 @@
-//! Reads history events in whole batches, forwards or backwards.
+//! Reads history events in whole batches, forwards or backwards, for task deliveries and for the router. A *batch* here
+//! is an event batch: consecutive events that are stored as one row.
 //!
 //! # Contract
 //! Events below a run's next event id never change, so they are read outside the actor, from any replica that has
@@ -35,7 +36,7 @@ pub enum ReadError {
     #[error(transparent)]
     Store(#[from] Error),
     /// This replica has not applied all of the events. Retry later or on another replica.
-    #[error("this node has not applied all of the events")]
+    #[error("this node's replica does not have all of the requested history events yet; retry")]
     Behind,
 }
 
@@ -46,7 +47,7 @@ pub struct EventRange {
     pub run_id: String,
     /// The first event id, inclusive.
     pub first: i64,
-    /// The last event id, exclusive.
+    /// The event id after the last one to read.
     pub end: i64,
     /// The page ends with the batch that reaches this number of events.
     pub max_events: i64,
@@ -73,7 +74,8 @@ impl EventReader {
         self.read_of(None, slot, wanted).await
     }
 
-    /// Like [`EventReader::read`]. A run that does not belong to `owner` counts as missing.
+    /// Like [`EventReader::read`]. If the run is not in the namespace of `owner`, fails with [`ReadError::Behind`], as
+    /// for a run that is missing.
     ///
     /// # Errors
     /// The same.
@@ -170,7 +172,8 @@ fn page(store: &dyn StateStore, slot: Slot, wanted: &EventRange) -> Result<Event
         page.batches.push(batch);
         ControlFlow::Continue(())
     })?;
-    // In reverse, every page starts with the end of the range, so it can always be checked.
+    // Check that this replica has the end of the range. Forwards, only the last page (whose `next_event_id` is 0)
+    // reaches that end. In reverse, every page starts with it.
     let ends = wanted.reverse || page.next_event_id == 0;
     let behind = ends && read_to < wanted.end && !planted!(ShortPages);
     if behind { Err(ReadError::Behind) } else { Ok(page) }

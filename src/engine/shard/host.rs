@@ -111,7 +111,8 @@ impl Host {
             }
             self.is_idle.send_replace(self.soft_starts.is_empty());
 
-            // A sender that saw this node as leader a moment ago may still have queued a message.
+            // A sender that saw this node as leader a moment ago may still have queued a message. No actor will take
+            // it, so reject it.
             for message in self.channels.mailbox.drain() {
                 reject(message, CallError::NotLeader { hint: None });
             }
@@ -142,6 +143,8 @@ impl Host {
         !*self.channels.stop.borrow() || !self.soft_starts.is_empty()
     }
 
+    /// Returns whether this node's metadata is at least as new as the shard's *fence*, which is the oldest metadata
+    /// that the shard may be served with (`freshness.rs`).
     fn has_fenced_metadata(&self) -> bool {
         !is_behind_fence(&self.group, &self.ctx.metadata)
     }
@@ -169,7 +172,8 @@ impl Host {
                 return None;
             }
         };
-        // Check again, because the shard's last fence is known to be applied only after the epoch has begun.
+        // Check the fence again, because this replica is known to have applied the shard's last fence only after the
+        // epoch has begun.
         if !self.has_fenced_metadata() {
             return None;
         }

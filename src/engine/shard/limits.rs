@@ -47,6 +47,8 @@ pub enum Unwritable {
 impl BatchLimits {
     /// Derives the limits from the maximum log entry size in bytes.
     pub fn new(entry_max: usize) -> Self {
+        // Leave out the last fifth, as the module's contract says. With `full` at no more than an eighth of the rest, a
+        // step can always use three quarters of it.
         let usual_max = entry_max / 5 * 4;
         let full = BATCH_BYTES.min(usual_max / 8);
         Self {

@@ -85,7 +85,7 @@ pub enum Body {
         request: Box<QueryWorkflowRequest>,
         respond: Responder,
     },
-    /// A worker's response to a direct query task.
+    /// A worker's response to a *direct* query, which is a query that was sent as a task of its own.
     AnswerQuery {
         query_id: u64,
         answer: Box<RespondQueryTaskCompletedRequest>,
@@ -107,7 +107,7 @@ pub enum Body {
 }
 
 impl Body {
-    /// Returns the record of the request, if it is traced.
+    /// Returns the trace of the request, if it has one.
     pub fn trace(&self) -> Option<&RequestTrace> {
         match self {
             Self::Input {
@@ -152,7 +152,7 @@ pub struct Responder {
 }
 
 impl Responder {
-    /// Wraps a reply channel, the charge for its request, and the request's record if it is traced.
+    /// Wraps a reply channel, the charge for its request, and the request's trace if it has one.
     pub fn new(
         sender: oneshot::Sender<Result<Reply, CallError>>,
         charge: Charge,
@@ -190,7 +190,7 @@ impl Responder {
         self.sender.send(outcome).err()
     }
 
-    /// Returns the record of the request, if it is traced.
+    /// Returns the trace of the request, if it has one.
     pub fn trace(&self) -> Option<&RequestTrace> {
         self.trace.as_ref()
     }
@@ -261,7 +261,7 @@ pub struct Claim {
     pub poller_delta: i32,
     /// The broker's permission to start the task, if the queue has a concurrency limit.
     pub ticket: Option<node::Ticket>,
-    /// The record of the claim, if its poll is traced.
+    /// The trace of the claim, if its poll is traced.
     pub trace: Option<RequestTrace>,
     /// Reports the outcome to the broker.
     pub done: oneshot::Sender<node::claim_result::Outcome>,
@@ -457,7 +457,7 @@ impl Queue {
 
     /// Returns the name of the count limit that rejects the message, if any.
     fn limit_reached(&self, message: &ShardMessage) -> Option<&'static str> {
-        // Hot path: nothing can be at a limit yet.
+        // Hot path: the lane is too short for any limit to be reached.
         if self.len < ENTITY_MAX {
             return None;
         }
@@ -492,7 +492,8 @@ impl Waiting {
         if waited >= WAIT_MAX {
             self.slow_since.get_or_insert_with(Instant::now);
         } else if waited < WAIT_MAX / 2 {
-            // Hysteresis: shedding itself keeps the delay between the two thresholds.
+            // Shedding itself keeps the delay a little below `WAIT_MAX`, so the overload counts as over only at half of
+            // that.
             self.slow_since = None;
         }
     }

@@ -1,5 +1,7 @@
 //! A shard's use of the memory budget: entity weights, eviction, and pinned state. An entity's *weight* is an estimate
-//! of the bytes that it occupies in memory. *Pinned* state is state that cannot be evicted.
+//! of the bytes that it occupies in memory. *Pinned* state is state that cannot be evicted. The budget is divided into
+//! *accounts*, such as `entities`, `pinned` and `responses` (`src/base/memory`). The actor calls this module for each
+//! step, and before each batch.
 //!
 //! # Contract
 //! Half of the `entities` account is cache, divided equally among the shards that this node leads. The other half is
@@ -106,18 +108,22 @@ impl CacheBudget {
             self.swept_at = Some(Instant::now());
             self.evict_from = 0;
             if budget.pinned.used() > budget.pinned.capacity() {
-                // Entities have grown since their updates were admitted.
+                // The account is over its capacity, so entities have grown since their updates were admitted. Reject
+                // the callers that pin large entities, so that those entities can be evicted.
                 entities.reject_callers_of_large(LARGE_BYTES);
             }
             entities.sweep(budget.pinned.used() > budget.pinned.capacity() / 4);
         }
         let (held, shards) = budget.entities.held(self.shard);
+        // The cache gets half of the account, or an eighth while the process is close to its memory limit.
         let divisor = if budget.is_under_pressure() { 8 } else { 2 };
         let share = budget.entities.capacity() / divisor / shards.max(1);
         if held <= share.max(self.evict_from) {
             return false;
         }
-        // Evict to well below the share, so that the cache is not searched for every new entity.
+        // Evict down to three quarters of the share, so that the cache is not searched for every new entity. If too
+        // little could be evicted, try again once the cache has grown by another eighth of the share, or after the next
+        // sweep.
         let left = held.saturating_sub(entities.evict(held - share / 4 * 3));
         self.evict_from = left + share / 8;
         if left > share {
@@ -236,7 +242,7 @@ fn weigh_task_rows(rows: &[Row]) -> Option<usize> {
         Row::Head { head, .. } => Some(head.as_deref().map_or(0, weigh)),
         Row::Activity { activity, .. } => Some(activity.as_deref().map_or(0, |row| ROW_BYTES + weigh(row))),
         Row::Buffered { event, .. } => Some(event.as_deref().map_or(0, |row| ROW_BYTES + weigh(row))),
-        // Only a run's first event stays in memory.
+        // Only a run's first event stays in memory, so any later event batch adds nothing.
         Row::History { first_event_id, .. } => (*first_event_id > 1).then_some(0),
         Row::Task { .. } | Row::Permit { .. } | Row::Deadline { .. } | Row::Entity(_) => Some(0),
         _ => None,
@@ -279,7 +285,8 @@ fn reweigh(budget: &Budget, shard: Tenant, cached: &mut CachedEntity) {
     }
 }
 
-/// Makes `charged` list the entity's completion pages. Each is weighed once, if they arrive in order.
+/// Makes `charged` list the entity's completion pages. Those are the parts of a workflow task completion that is sent
+/// in several requests. Each page is weighed once, if the pages arrive in order.
 fn charge_pages(budget: &Budget, entity: &Entity, charged: &mut Vec<(Arc<[Command]>, Charge)>) {
     let mut known = std::mem::take(charged).into_iter();
     for page in entity

@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! Only the leader counts, after the batch is applied, so the sum over all nodes has no duplicates. A retried request
-//! changes nothing, and so counts nothing. A batch that was in flight when its leader crashed is not counted.
+//! changes nothing, and so counts nothing. A batch that was in flight when its leader crashed is not counted. The names
+//! and labels are Temporal's wherever Temporal has the same metric.
 
 mod activities;
 mod runs;
@@ -47,7 +48,8 @@ pub struct Transition<'a> {
     pub now: RealTime,
 }
 
-/// The series of a namespace that most steps use, or that alerts need from the start.
+/// The series of a namespace that most steps use, or that must exist at zero so that an alert sees their first
+/// increase.
 struct StepSeries {
     transitions: Histogram,
     workflow_tasks_added: Counter,
@@ -148,12 +150,13 @@ impl BatchMetrics {
         self.samples.push((histogram.clone(), value));
     }
 
-    /// Adds the seconds between two times, which count as equal if they are out of order.
+    /// Adds the seconds between two times, or 0 if `to` is before `from`.
     fn duration(&mut self, histogram: &Histogram, from: UnixNanos, to: UnixNanos) {
         self.sample(histogram, to.saturating_sub(from).max(0) as f64 / 1e9);
     }
 
-    /// Adds the time for which a task waited on `queue` until this step started it.
+    /// Adds the time for which a task waited on `queue` until this step started it. `waited` is its schedule time and
+    /// its start time.
     fn task_started(&mut self, namespace: &Namespace, kind: TaskKind, queue: &str, waited: [UnixNanos; 2]) {
         let (operation, task_type) = match kind {
             TaskKind::Workflow | TaskKind::StartQueue => ("RecordWorkflowTaskStarted", "Workflow"),

@@ -1,9 +1,9 @@
 //! Shards. On a shard's leader, a single actor makes all of the shard's decisions, one batch at a time.
 //!
-//! A [`Shard`] handle puts messages into the mailbox. While this node leads, `host` runs one actor per *epoch*, which
-//! is a period in which the actor's in-memory state is valid. The actor loads each message's entity, runs the state
-//! machine, adds the resulting rows to a batch, and proposes the batch to Raft. Most other modules here are components
-//! of the actor, each owning one part of its in-memory state.
+//! A [`Shard`] handle puts messages into the mailbox. While this node leads, `host` runs one actor per epoch. The actor
+//! loads each message's entity, runs the state machine, adds the resulting rows to a batch, and proposes the batch to
+//! Raft. Most other modules here are components of the actor, each owning one part of its in-memory state. The router
+//! calls [`Shard`], and brokers reach the shards through [`Shards`].
 //!
 //! # Contract
 //! Whenever the actor decides a message, its memory equals the applied state plus the batch that it is building.
@@ -160,7 +160,7 @@ pub enum CallError {
     #[error("the request was sent to a shard that does not own its hash slot")]
     WrongShard,
     /// Not executed: the shard is overloaded.
-    #[error("the shard is overloaded")]
+    #[error("the shard is overloaded; retry later")]
     Busy,
     /// Not executed: the message or its reply does not fit into the memory budget.
     #[error(transparent)]
@@ -178,7 +178,10 @@ pub enum CallError {
     #[error(transparent)]
     NoRoom(NoRoom),
     /// The call may or may not have been executed.
-    #[error("the outcome is unknown")]
+    #[error(
+        "the shard's leader did not confirm the request, so it may or may not have taken effect; retry with the same \
+         request id, or check the result first"
+    )]
     Unknown,
     /// The entity is quarantined for the given reason.
     #[error("{0}")]
@@ -186,8 +189,8 @@ pub enum CallError {
     /// Not executed: the result depends on metadata that may be stale.
     #[error("the shard's leader cannot confirm that its copy of the cluster's metadata is current; retry")]
     StaleMetadata,
-    /// Not executed: the call would terminate or delete something, and that cannot be recorded.
-    #[error("the shard's leader cannot write its audit log, so it refuses terminations and deletions")]
+    /// Not executed: the call would terminate or delete something, and its audit record cannot be written.
+    #[error("the shard's leader cannot write its audit log, so it refuses terminations and deletions; see its log")]
     AuditFailed,
 }
 
@@ -216,7 +219,7 @@ pub struct ShardContext {
     pub queues: Queues,
     /// Sends calls to other shards and to brokers.
     pub cluster: Arc<dyn ClusterClient>,
-    /// Maximum number of unpinned entities that one shard caches.
+    /// Maximum number of entities that one shard caches, besides those that cannot be evicted.
     pub entities_max: usize,
     /// The node's memory budget.
     pub memory: Arc<Budget>,
@@ -228,13 +231,14 @@ pub struct ShardContext {
     pub read_failures: ReadFailures,
     /// Records commits and runs for the live charts.
     pub statistics: Arc<Statistics>,
-    /// Gives the archiver the due runs of each epoch that begins.
+    /// When an epoch begins, gives the archiver its index of the closed runs that wait for archival.
     pub archiver: mpsc::UnboundedSender<Arc<DueRuns>>,
-    /// Gives the outbound job the due calls of each epoch that begins.
+    /// When an epoch begins, gives its index of pending Nexus calls and callbacks to the outbound job, which sends
+    /// them.
     pub outbound: mpsc::UnboundedSender<CallEpoch>,
-    /// The destinations to which this node sends no calls for now.
+    /// The destinations whose circuit breakers are open, so that this node sends them no Nexus calls or callbacks.
     pub open_circuits: Arc<OpenCircuits>,
-    /// The event batches from which fan-outs take their inputs.
+    /// Caches the event batches that schedule many activities, from which those activities take their inputs.
     pub wide_batches: WideBatches,
     /// Aligns the commits of this node's shards.
     pub group_commit: GroupCommit,
@@ -255,7 +259,8 @@ impl ShardContext {
         } else if self.tasks.has_threads() {
             bristlecone_base::platform::cpu_pressure()
         } else {
-            // A simulation must be deterministic, and cover both cases.
+            // A simulation must be deterministic, and cover both no pressure and full pressure. So alternate between
+            // them every second.
             f64::from(u8::from((self.clocks.wall() / 1_000_000_000) % 2 == 0))
         }
     }
@@ -278,7 +283,7 @@ impl ShardContext {
 pub struct Shard {
     /// The shard's Raft group.
     pub group: Group,
-    /// The node's open circuit breakers, which hold back the shard's calls.
+    /// The node's open circuit breakers, which hold back the shard's Nexus calls and callbacks.
     pub(crate) open_circuits: Arc<OpenCircuits>,
     mailbox: Mailbox,
     memory: Arc<Budget>,
@@ -289,7 +294,7 @@ pub struct Shard {
     skips_time: bool,
     leads: watch::Receiver<bool>,
     stop: Arc<watch::Sender<bool>>,
-    /// The number of [`Paused`] guards.
+    /// The number of [`Paused`] guards. The shard is paused while there is at least one.
     pauses: Arc<AtomicUsize>,
     is_idle: watch::Receiver<bool>,
     monitor: Arc<status::Monitor>,
@@ -377,8 +382,8 @@ impl Shard {
         reply.await.unwrap_or(Err(CallError::Unknown))
     }
 
-    /// Lists the queues that have waiting tasks in the actor's memory, and those that have attempts on workers without
-    /// heartbeats. Returns `None` if no actor responds in `wait`.
+    /// Lists the queues that have waiting tasks in the actor's memory, and those that have long activity attempts on
+    /// workers that send no worker heartbeats. Returns `None` if no actor responds in `wait`.
     pub async fn waiting_queues(&self, selection: QueueSelection, wait: Duration) -> Option<WaitingQueues> {
         tokio::time::timeout(wait, self.reoffer.request_list(selection))
             .await
@@ -386,7 +391,7 @@ impl Shard {
             .ok()
     }
 
-    /// Submits a worker's response to a direct query task.
+    /// Submits a worker's response to a query that it received as a task of its own, and not with a workflow task.
     ///
     /// # Errors
     /// As for [`Shard::call`].
@@ -482,7 +487,7 @@ impl Shard {
             input: Box::new(input),
             respond: ReplyTo::Discard,
         };
-        // If the message is dropped, its sender retries or a timeout recovers.
+        // Ignore a failure to queue the message: either its sender retries, or the task's timeout recovers the task.
         drop(self.send(entity, body, None));
     }
 
@@ -507,7 +512,7 @@ const MESSAGE_BYTES: usize = 2 << 10;
 /// Returns the bytes of memory that an input needs while it is decided.
 fn input_bytes(input: &Input) -> usize {
     match &input.kind {
-        // The step decodes these histories.
+        // The step decodes the histories of a reset, so count their size when decoded.
         Some(input::Kind::Reset(reset)) => {
             let batches = reset.runs.iter().flat_map(|run| &run.batches);
             compute(|| batches.map(|batch| weigh_encoded::<History>(batch)).sum::<usize>())
@@ -570,7 +575,7 @@ impl Shards {
     }
 
     /// Returns the local replica that holds a slot. That is usually the group `expected`, but a caller's shard map may
-    /// be older or newer than this node's replicas.
+    /// be older or newer than this node's replicas. Pass 0 if no group is expected.
     pub fn of_slot(&self, slot: Slot, expected: u64) -> Option<Shard> {
         let slot = u32::from(slot);
         let shards = self.by_group.read();
@@ -640,7 +645,9 @@ impl LocalShards for Shards {
 
     /// Asks a shard to start a task that a broker matched with a poll.
     fn submit_claim(&self, claim: Claim) -> Option<oneshot::Receiver<Outcome>> {
-        // An offer outlives a split, but a ticket is valid only in the shard for which it was issued.
+        // An offer outlives a split, so find the shard by the entity's slot. But a ticket (the broker's permission to
+        // start a task under a concurrency limit) is valid only in the shard for which it was issued, so a claim with a
+        // ticket must not go to another shard.
         let entity = claim.task.as_ref()?.entity.clone()?;
         let shard = self.of_slot(slot_of(&entity.namespace_id, &entity.encoded_id), claim.group_id);
         let shard = shard.filter(|shard| claim.ticket.is_none() || shard.group.id() == claim.group_id);

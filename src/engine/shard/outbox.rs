@@ -136,9 +136,9 @@ impl Outbox {
         send.target
     }
 
-    /// Resends a message whose row still exists after the sender processed its reply. That happens if the step for the
-    /// reply failed. It also happens if the step ended the run instead of applying the reply, for example because the
-    /// run reached a limit. In that case, the next reply goes to the closed run.
+    /// Resends a message whose row still exists after the sending entity processed the reply to it. That happens if the
+    /// step for the reply failed. It also happens if the step ended the run instead of applying the reply, for example
+    /// because the run reached a limit. In that case, the next reply goes to the closed run.
     pub fn resend(&mut self, sender: &EntityKey, sequence: u64) {
         if let Some(target) = self.targets.get(&(sender.clone(), sequence)) {
             self.ready.push((sender.clone(), target.clone()));
@@ -208,7 +208,7 @@ impl Outbox {
     }
 }
 
-/// The dependencies that a delivery task takes from the epoch that started it.
+/// The services and state that a delivery task takes from the epoch that started it.
 #[derive(Debug, Clone)]
 pub struct Sender {
     /// The node's shared services.
@@ -230,7 +230,7 @@ impl Sender {
         let mut retries = QUORUM_RETRY.begin();
         while now.saturating_sub(self.led_at) > nanos(LEADERSHIP_CHECK_INTERVAL) {
             match self.group.confirm(&self.epoch).await {
-                // Even after a slow confirmation, most of the validity period remains.
+                // Do not check the age again: even after a slow confirmation, most of the validity period remains.
                 Ok(()) => {
                     self.led_at = now;
                     break;

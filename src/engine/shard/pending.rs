@@ -37,13 +37,15 @@ pub struct Effects {
     pub actions: Vec<PostCommit>,
     /// Entities that the batch changes. They stay cached until it is applied, because their stored rows are stale.
     pub touched: Vec<EntityKey>,
-    /// Deleted outbox rows, as sender, sequence and receiver. Their receipts can be deleted.
+    /// Deleted outbox rows, as sender, sequence and receiver. The receivers can now delete the receipts by which they
+    /// recognize duplicates of these messages.
     pub delivered: Vec<(EntityId, u64, EntityId)>,
     /// Changes to the rows that mark runs as due for archival.
     pub due_changes: Vec<DueChange>,
     /// The Nexus calls and callbacks that the batch schedules.
     pub calls: Vec<NewCall>,
-    /// The closed runs whose records the batch writes.
+    /// The closed runs whose visibility records the batch writes. The retention sweep needs their number and close
+    /// times.
     pub closed: ClosedRuns,
     /// The metrics to publish.
     pub metrics: BatchMetrics,
@@ -66,13 +68,13 @@ pub enum PostCommit {
         outcome: Outcome,
         delivery: Option<Delivery>,
     },
-    /// Tell the worker that polls a control queue to cancel these attempts.
+    /// Tell a worker to cancel these activity attempts, through the queue on which it polls for commands.
     CancelActivities {
         namespace_id: String,
         queue: String,
         attempts: Vec<ActivityTaskToken>,
     },
-    /// Offer the direct query with this id.
+    /// Offer the query with this id to its broker, as a task of its own.
     OfferQuery(u64),
     /// Decide a message again, now that the store reflects the batch.
     Requeue(Box<ShardMessage>),
@@ -123,7 +125,8 @@ impl PendingBatch {
         }
     }
 
-    /// Makes the batch commit `meta_index` as the shard's fence.
+    /// Makes the batch commit `meta_index` as the shard's *fence*: no node with older metadata may serve the shard
+    /// afterwards.
     pub fn fence(&mut self, meta_index: u64) {
         self.meta_index = meta_index;
     }
@@ -191,7 +194,7 @@ impl PendingBatch {
 }
 
 impl Effects {
-    /// Returns an item for each request that waits for the batch: its record if it is traced.
+    /// Returns an item for each request that waits for the batch: the request's trace, if it has one.
     pub fn requests(&self) -> impl Iterator<Item = Option<&RequestTrace>> {
         self.actions.iter().filter_map(|action| match action {
             PostCommit::Reply { respond, .. } => Some(respond.trace()),

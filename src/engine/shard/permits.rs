@@ -2,10 +2,10 @@
 //! Running workflows count as the attempts of their namespace's start queue.
 //!
 //! # Contract
-//! This is the shard's half of the protocol in `matching::limiter`. Each running attempt has a *permit* row. To start
-//! an attempt, a broker sends a numbered, single-use *ticket*. For each limited queue, the shard stores an *owner*,
-//! which has two parts: the *ballot* that identifies the only broker that may start attempts, and the *floor*, which is
-//! the number below which that broker's tickets are invalid. The owner only ever moves to a higher ballot or a higher
+//! This is the shard's half of the protocol in `matching::limiter`. Each running attempt has a permit row. To start an
+//! attempt, a broker sends a numbered, single-use ticket. For each limited queue, the shard stores an *owner*, which
+//! has two parts: the *ballot* that identifies the only broker that may start attempts, and the *floor*, which is the
+//! number below which that broker's tickets are invalid. The owner only ever moves to a higher ballot or a higher
 //! floor.
 //!
 //! A broker asks the shard to count its permits. Each accepted request begins a *stream* of reports: a full report,
@@ -16,16 +16,17 @@
 //! It only notes the rows that change, and applies those changes again to the result of the read.
 //!
 //! Permit rows also show that a queue's workers may be busy. A worker without a free slot does not poll, and may send
-//! no heartbeats either. So a few of its long attempts get a permit, even on a queue without a limit.
+//! no heartbeats either. So a few of its long attempts get a permit, even on a queue without a limit. These are called
+//! silent attempts, and their permits have a `busy_version`, which is the worker's deployment version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use bristlecone_machine::Row;
-use bristlecone_proto::Message;
 use bristlecone_proto::node::{CountPermits, PermitReport, QueueKey, QueuePage, QueueSelection, SpilledFlow, Ticket};
 use bristlecone_proto::raft::Extent;
 use bristlecone_proto::record::{ConcurrencyLimit, LimitOwner, Permit};
+use bristlecone_proto::{Message, Required};
 use bristlecone_runtime::planted;
 use bristlecone_storage::state::keys::{self, Id, Key, Slot};
 use bristlecone_storage::state::{Direction, Error, Read};
@@ -42,9 +43,10 @@ const QUEUE_BYTES: usize = 1_024;
 /// Maximum number of count requests that wait for the rows to be read. Brokers repeat the others.
 const POSTPONED_MAX: usize = 4_096;
 /// How many attempts of one worker get a `busy_version`. One would mostly do, because the worker polls again when an
-/// attempt ends. The others are for attempts that end without that, as by a timeout.
+/// attempt ends. The others are for attempts that end without a new poll, for example by a timeout.
 const SILENT_ATTEMPTS_MAX: u32 = 8;
-/// How many workers of a queue and version have such attempts. It takes only one of them to show a busy queue.
+/// How many workers of a queue and version have such attempts. One such worker is enough to show that the queue's
+/// workers may be busy.
 const SILENT_WORKERS_MAX: usize = 200;
 
 /// Mirrors the shard's permit rows and owner rows.
@@ -252,7 +254,8 @@ impl Permits {
         }
     }
 
-    /// Adds flows that were spilled or recalled to a queue's next report.
+    /// Adds to a queue's next report the fairness keys whose tasks were dropped from memory or read back
+    /// (`backlog/level/spill.rs`).
     pub fn report_spilled(&mut self, id: LimitedQueue, mut flows: Vec<SpilledFlow>) {
         if let Some(stream) = self.queues.get_mut(&id).and_then(|queue| queue.stream.as_mut()) {
             stream.spilled.append(&mut flows);
@@ -260,8 +263,8 @@ impl Permits {
         }
     }
 
-    /// Schedules a report for every queue, to its owner and to its current broker. This reveals lost reports, a new
-    /// leader and a change of owner.
+    /// Schedules a report for every queue, to its owner and to its current broker. From these reports, a broker learns
+    /// that earlier ones were lost, that the shard has a new leader, or that the owner has changed.
     pub fn announce(&mut self, broker_of: impl Fn(&QueueKey) -> u64) {
         let owned = self.queues.iter().filter(|(_, queue)| queue.owner.is_some());
         for id in owned.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
@@ -336,7 +339,8 @@ impl Permits {
         reports
     }
 
-    /// Schedules a report to `node` that only names the owner. If it is the owner's node, the owner's report does that.
+    /// Schedules a report to `node` that only names the owner. If `node` is the owner itself, schedules its usual
+    /// report instead.
     fn tell(&mut self, id: &LimitedQueue, node: u64) {
         if self
             .owner(id)
@@ -382,6 +386,11 @@ impl Permits {
             }
             Key::LimitOwner { namespace, queue } => {
                 let owner = LimitOwner::decode(value)?;
+                if let Err(error) = owner.ballot.required("LimitOwner.ballot") {
+                    tracing::error!(%error, "ignoring the stored owner of a concurrency limit");
+                    return Ok(());
+                }
+
                 self.queues
                     .entry(LimitedQueue::new(&namespace.to_string(), &queue))
                     .or_default()
@@ -393,7 +402,8 @@ impl Permits {
     }
 }
 
-/// Returns whether a count request is meant for a shard.
+/// Returns whether a count request is meant for a shard: the request names the shard, or lists the shards that the
+/// broker knows and this shard is not among them.
 pub fn is_asked_to_count(request: &CountPermits, group_id: u64) -> bool {
     let CountPermits {
         group_ids,

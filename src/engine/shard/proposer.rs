@@ -1,4 +1,5 @@
-//! Commits the batches of one epoch through Raft.
+//! Commits the batches of one epoch through Raft, for the actor. A *decision* is a batch as it is proposed: its rows,
+//! its number within the epoch, and the shard's time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +21,8 @@ use super::{ShardContext, outbox};
 /// With the default timeouts, no other leader is elected this soon, except by a transfer.
 const LEASE: Duration = Duration::from_millis(400);
 
-/// For how long commits reuse a reading of the distance to the voters. It changes slowly, and reading it takes locks
-/// that all shards share.
+/// For how long commits reuse a reading of the round-trip time to the voters. That time changes slowly, and reading it
+/// takes locks that all shards share.
 const ROUND_TRIP_REUSE: Duration = Duration::from_millis(100);
 
 /// Numbers and proposes the decisions of one epoch, and tracks when leadership was last confirmed.
@@ -38,7 +39,7 @@ pub struct Proposer {
     began: Instant,
     /// When the lease from the latest successful commit ends.
     lease_ends: Instant,
-    /// The distance to the farthest voter, as of a recent successful commit.
+    /// The round-trip time to the farthest voter, as of a recent successful commit.
     round_trip: RoundTrip,
     round_trip_expires: Instant,
     writes: Operation,
@@ -86,8 +87,9 @@ impl Proposer {
     }
 
     /// Returns a future that completes with the log index of `rows` once they are applied. If there is nothing to
-    /// write, it only confirms the epoch with a read barrier, and there is no index. It does not borrow `self`, so the
-    /// actor can keep working while it waits.
+    /// write, it only confirms the epoch with a read barrier, and there is no index. The future does not borrow `self`,
+    /// so the actor can keep working while it waits. `meta_index` is the fence to commit (`freshness.rs`), or 0 for
+    /// none.
     ///
     /// # Errors
     /// Any failure ends the epoch, and the rows may still be applied.
@@ -138,10 +140,11 @@ impl Proposer {
             .map_err(end_reason)
     }
 
-    /// Records when the commit began that opened the epoch. It confirms leadership like any other, so soft starts and
-    /// the recovered outbox need no barrier.
+    /// Records the start time of the commit that opened the epoch. That commit confirms leadership like any other, so
+    /// soft starts and the recovered outbox need no barrier.
     pub fn opened(&mut self, began: Instant, began_at: UnixNanos) {
-        // That commit is older than this proposer, which has not read the distance to the voters yet.
+        // That commit is older than this proposer, which has not read the round-trip time yet. Setting the expiry to
+        // the commit's start makes `confirmed` read it.
         self.began = began;
         self.round_trip_expires = began;
         self.confirmed(began_at);
@@ -162,7 +165,7 @@ impl Proposer {
         UnixNanos::try_from(self.round_trip.allowance(Wait::SoftStartPersistence).as_nanos()).unwrap_or(0)
     }
 
-    /// Returns whether this node very likely still leads. That is no proof, so it must never be used to serve a read.
+    /// Returns whether this node very likely still leads. This is not certain, so never use it to serve a read.
     pub fn has_lease(&self) -> bool {
         let is_recent = Instant::now() < self.lease_ends || planted!(SoftStartWithoutLease);
         is_recent && self.group.leadership().borrow().is_local

@@ -37,7 +37,8 @@ pub struct Faults {
     pub corrupt_runs: BTreeMap<String, String>,
     /// Whether the quarantine index has a row for the entity.
     is_indexed: bool,
-    /// The plan for the next deletion. It is discarded when the entity changes.
+    /// The keys to remove in a deletion that bypasses the state machine (`erase.rs`). It is discarded when the entity
+    /// changes.
     pub erasure: Option<Box<ErasurePlan>>,
 }
 
@@ -140,7 +141,8 @@ impl CachedEntity {
             &index_key(slot, key.namespace_id(), key.workflow_id()),
             reason.as_bytes(),
         );
-        // Leave an undecodable entity record in place. It quarantines the entity on every load.
+        // Leave an undecodable entity record in place. That record quarantines the entity on every load, so the reason
+        // need not be stored in it.
         if self.entity.record.is_some() || self.faults.corrupt.is_none() {
             let record = self.entity.record.get_or_insert_default();
             reason.clone_into(&mut record.quarantined);

@@ -1,4 +1,5 @@
-//! Workflow queries that wait for a worker, either as direct query tasks or attached to a workflow task.
+//! Workflow queries that wait for a worker, either as tasks of their own (*direct* queries) or attached to a workflow
+//! task. `actor/decide/query.rs` and `actor/offers.rs` drive them.
 //!
 //! # Contract
 //! As in Temporal, queries exist only in memory; they fail with `UNAVAILABLE` when the epoch ends. A query gets at most
@@ -91,7 +92,7 @@ struct DirectQueryTask {
     taken: bool,
     /// When to ask the broker whether any worker polls the queue; `None` after the last check.
     check_pollers_at: Option<Instant>,
-    /// Whether the version that the workflow is pinned to has been checked for being drained.
+    /// Whether [`Queries::expire`] has checked if the workflow is pinned to a drained deployment version.
     is_drainage_checked: bool,
 }
 
@@ -198,7 +199,8 @@ impl Queries {
             previous_started_event_id: query.route.previous_started_event_id,
             next_event_id: query.route.next_event_id,
             task_queue: query.route.task_queue.clone(),
-            // A worker that polls its sticky queue has the history.
+            // A worker that polls its sticky queue has the history, so send an empty page. With `None`, the events are
+            // read and attached later.
             events: query.on_sticky.then(Default::default),
         })
     }
@@ -238,7 +240,7 @@ impl Queries {
         let task = OfferedTask {
             entity: Some(query.entity.clone()),
             run_id: query.run_id.clone(),
-            // Queries outrank tasks, because a caller is blocked on them.
+            // Queries outrank tasks, because a caller is blocked on them. Priority 0 is the most urgent.
             priority: 0,
             query_id: id,
             sticky: query.on_sticky,

@@ -2,9 +2,11 @@
 //! the free disk space allow a step.
 //!
 //! # Contract
-//! Each slot stores its own usage counters as rows. A shard's leader sums them when its epoch begins, adds each step's
-//! change, and reports the sums to all nodes. A change is reported immediately if it is large compared with what is
-//! left of a quota, so a quota is exceeded by little more than the steps that other leaders decide at the same time.
+//! *Room* is the disk space that a node may still use, as a percentage of its reserve. An *even share* is the stored
+//! bytes of all namespaces divided by their number. Each slot stores its own usage counters as rows. A shard's leader
+//! sums them when its epoch begins, adds each step's change, and reports the sums to all nodes. A change is reported
+//! immediately if it is large compared with what is left of a quota, so a quota is exceeded by little more than the
+//! steps that other leaders decide at the same time.
 //!
 //! Each slot is counted once, even during a split. When one half of a split shard reports its sums, they are subtracted
 //! from the last sums of the whole shard. The remainder is used for the other half until that half reports too.
@@ -34,12 +36,12 @@ use tokio::time::Instant;
 
 use crate::metadata::{MetaView, NamespaceEntry, slots};
 
-/// A change is reported immediately if this many like it would use up the quota.
+/// The unreported changes are reported immediately if this many times as much would use up what is left of the quota.
 const URGENT_ONE_IN: i64 = 64;
-/// The rate of a trickle in each shard, and how far it may run ahead.
+/// The rate of a trickle in each shard, and how many seconds' worth of bytes it may use in advance.
 const TRICKLE_BYTES_PER_SECOND: f64 = 16_384.0;
 const TRICKLE_BURST: Duration = Duration::from_secs(30);
-/// What a run costs that trickles past the quota of open runs.
+/// A step that trickles past the quota of open runs counts as at least this many bytes.
 const TRICKLE_RUN_BYTES: i64 = 64 << 10;
 
 /// Usage by namespace id.
@@ -52,7 +54,8 @@ pub enum Work {
     New,
     /// The progress of a run, including its children.
     Running,
-    /// The start of a batch job. It trickles whenever other new work stops.
+    /// The start of a batch job. When other new work is rejected, this is still accepted at the rate of a trickle,
+    /// because operators use batch jobs to delete workflows.
     BatchJob,
 }
 
@@ -83,13 +86,13 @@ pub enum NoRoom {
         /// Its quota.
         max: i64,
     },
-    /// The rest of the disks is kept for other namespaces.
+    /// The remaining disk space is kept for other namespaces.
     #[error(
         "the cluster's disks are nearly full, and the namespace stores more than an even share; delete workflows, or \
          add disk space"
     )]
     DiskShare,
-    /// The rest of the disks is kept for deletions.
+    /// The remaining disk space is kept for deletions.
     #[error("the cluster's disks are nearly full; delete workflows, or add disk space")]
     Disk,
 }
@@ -144,9 +147,10 @@ struct State {
 
 #[derive(Debug, Default)]
 struct ShardUsage {
-    /// Unset if the shard's leaders have not named their slots.
+    /// The shard's generation and slots. Unset if no report from its leaders has included them.
     extent: Option<Extent>,
-    /// The slots that `namespaces` stands for: those of `extent` that no later generation has reported.
+    /// The slots whose usage is summed in `namespaces`: those of `extent` that no later generation has reported. A
+    /// shard's *generation* rises with each split.
     slots: BTreeSet<Slot>,
     /// The term of the leader that `namespaces` comes from.
     term: u64,
@@ -185,7 +189,8 @@ impl Quotas {
         }
     }
 
-    /// Makes the [namesakes](MetaView::namesakes) in `meta` share their quotas.
+    /// Makes namespaces that have or had the same name ([namesakes](MetaView::namesakes)) share their quotas, according
+    /// to `meta`.
     pub fn follow(&self, meta: watch::Receiver<Arc<MetaView>>) {
         self.meta.get_or_init(|| meta);
     }
@@ -259,7 +264,8 @@ impl Quotas {
         let extent = report.extent.unwrap_or(unnamed);
         let mut state = self.state.lock();
         let is_outdated = state.overlaps(&extent, |generation| generation > extent.generation);
-        // Only complete sums can be taken out of an ancestor's.
+        // Ignore a report from before a split. Also ignore a partial report while an entry from before the split covers
+        // these slots, because only complete sums can be subtracted from that entry.
         if is_outdated || (!report.is_complete && state.overlaps(&extent, |generation| generation < extent.generation))
         {
             return;
@@ -311,7 +317,8 @@ impl Quotas {
         self.state.lock().shards.values_mut().filter_map(report).collect()
     }
 
-    /// Waits until a report should not wait for its turn. Supports only one waiter.
+    /// Waits until a change must be reported immediately, and not with the next periodic report. Supports only one
+    /// waiter.
     pub async fn report_is_urgent(&self) {
         self.urgent.notified().await;
     }
@@ -358,6 +365,7 @@ impl ShardQuotas {
     }
 
     fn find_room(&self, namespace_id: &str, max: Usage, work: Work, change: Usage) -> Result<(), NoRoom> {
+        // `factor` multiplies the quotas: running work continues at full speed up to twice the quota.
         let (factor, needed, needed_above_share) = match work {
             Work::New | Work::BatchJob => (1, Room::FOR_NEW_WORK, Room::FOR_NEW_WORK_ABOVE_SHARE),
             Work::Running => (2, Room::FOR_RUNNING_WORK, Room::FOR_RUNNING_WORK_ABOVE_SHARE),
@@ -392,7 +400,8 @@ impl ShardQuotas {
         }
     }
 
-    /// Returns whether a trickle takes these bytes now. One that is not too far ahead takes any amount.
+    /// Returns whether the namespace's trickle accepts these bytes now. It accepts any amount, unless it has already
+    /// used more than [`TRICKLE_BURST`] in advance.
     fn trickle(&mut self, namespace_id: &str, work: Work, bytes: i64) -> bool {
         let now = Instant::now();
         self.trickles.retain(|_, earned_at| *earned_at > now);

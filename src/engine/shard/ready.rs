@@ -1,4 +1,5 @@
-//! The messages that the actor can decide now, and the work budget of a batch.
+//! The messages that the actor can decide now, and the work budget of a batch. A message is *ready* once its entity is
+//! loaded and waits for nothing else.
 //!
 //! # Contract
 //! A batch takes messages until it has done [`BATCH_WORK`] units of work (`machine::budget`); a step is never split.
@@ -48,7 +49,7 @@ struct Batch {
     /// Namespace of the message that was taken last; work is charged to it.
     namespace: String,
     by_namespace: BTreeMap<String, usize>,
-    /// When that message was taken, and the work of the batch before it.
+    /// When the last message was taken, and how much work the batch had done until then.
     taken: Option<(Instant, usize)>,
 }
 

@@ -49,12 +49,13 @@ impl ReindexQueue {
         let savepoint = pending.rows().savepoint();
         let reindexed = match &*reindex {
             Reindex::Records(suspects) => suspects.iter().try_for_each(|suspect| {
-                // The caller audits the slot again and asks for the rest.
+                // The batch is full, so skip the remaining runs. The caller checks the slot again and asks for the
+                // rest.
                 if pending.bytes() >= limits.full {
                     return Ok(());
                 }
                 match record(store, slot, suspect, pending.rows()) {
-                    // A corrupt run reports its own error whenever it is accessed.
+                    // A corrupt run reports its own error whenever it is accessed, so skip it here.
                     Err(LoadError::Corrupt(_)) => Ok(()),
                     Err(LoadError::Store(error)) => Err(error),
                     Ok(()) => Ok(()),

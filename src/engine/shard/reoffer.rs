@@ -1,5 +1,8 @@
 //! Collects requests to a shard's actor that concern task queues and not a single entity: to offer tasks again because
 //! a broker may have lost them, to count permits, to spill fairness keys, or to list the queues.
+//!
+//! Brokers make most of these requests, and `actor/offers.rs` handles them. To *confirm* offers is to send a digest
+//! from which the broker can tell whether it is missing any.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,7 +36,7 @@ pub struct Requested {
     pub queues: HashSet<QueueKey>,
     /// Count the running attempts of these limited queues, and then re-offer them.
     pub counts: Vec<CountPermits>,
-    /// Spill and recall these flows.
+    /// Spill and recall the tasks of these fairness keys.
     pub spills: Vec<SpillRequest>,
     /// List these queues. Each node limits the lists that it has in progress.
     pub lists: Vec<(QueueSelection, oneshot::Sender<WaitingQueues>)>,
@@ -79,7 +82,7 @@ impl ReofferRequests {
         self.notify.notify_one();
     }
 
-    /// Requests that flows be spilled or recalled. The broker recovers from a request that does not fit.
+    /// Requests that fairness keys be spilled or recalled. The broker recovers from a request that does not fit.
     pub fn request_spill(&self, request: SpillRequest) {
         let mut requested = self.requested.lock();
         if requested.spills.len() < QUEUES_MAX {

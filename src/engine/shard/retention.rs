@@ -6,11 +6,12 @@
 //! namespace's current retention, not the one in effect when the run closed. The close time of a run that skipped time
 //! is ahead of real time, so such runs have a second index row, with the real time. The sweep reads those rows too.
 //!
-//! A shortened retention counts only after its grace period (`metadata/grace.rs`).
+//! When a retention is shortened, the former one still applies during a grace period (`metadata/grace.rs`).
 //!
-//! If outcomes have different retentions, the sweep reads the index of each status instead of the index of all runs, so
-//! it never visits the runs that are kept for longer. The index of real close times is not divided by status, so there
-//! the sweep has to skip over such runs, and then pauses for longer between sweeps.
+//! If a namespace has different retentions for different *outcomes* (the statuses with which runs close), the sweep
+//! reads the index of each status instead of the index of all runs, so it never visits the runs that are kept for
+//! longer. The index of real close times is not divided by status, so there the sweep has to skip over such runs, and
+//! then pauses for longer between sweeps.
 //!
 //! A sweep proceeds in pages, and reads the next page only when the purges of the previous page have ended. It
 //! continues after the last run that it found, so runs that cannot be purged do not block the others. Pages are small
@@ -19,8 +20,9 @@
 //! faster than the shard closes them.
 //!
 //! Namespaces take turns. A namespace that keeps a sweep busy for too long is *parked*: the sweep ends without it, and
-//! the next sweep begins immediately and resumes the namespace where it stopped. A sweep skips the tombstones of
-//! earlier ones (`retention/floors.rs`).
+//! the next sweep begins immediately and resumes the namespace where it stopped. A sweep starts each index at its
+//! *floor*, the earliest close time that it can still contain, and so skips the tombstones that earlier sweeps left
+//! (`retention/floors.rs`).
 //!
 //! Runs that wait for archival are passed over, and do not fill a page. This is only an optimization: the state machine
 //! decides whether a run may be purged.
@@ -80,7 +82,8 @@ const PAGE_VISITS_MAX: usize = 2_048;
 /// A sweep leaves an index after this many runs that wait for archival. Runs are archived oldest first, so
 /// the later ones most likely wait too.
 const DUE_RUNS_MAX: usize = 16;
-/// The tag of the table of run counters. Unlike the records, they leave no tombstones when runs are purged.
+/// The tag of the table of run counters, in which a sweep finds the namespaces of a slot. Unlike visibility records,
+/// counters leave no tombstones when runs are purged.
 const RUN_COUNT_TABLE: u8 = 0x32;
 
 /// A run whose retention period has ended.
@@ -92,11 +95,11 @@ pub struct Expired {
     pub run_id: String,
 }
 
-/// The closed runs whose records a batch writes.
+/// The closed runs whose visibility records a batch writes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ClosedRuns {
     count: usize,
-    /// The earliest of their real close times. It is long ago if a run was imported.
+    /// The earliest of their real close times. It can be long ago, because an imported run keeps its close time.
     earliest: Option<UnixNanos>,
 }
 
@@ -116,7 +119,7 @@ pub struct Swept {
     pub expired: Vec<Expired>,
     /// Where to continue; `None` if the sweep has covered all slots.
     pub next: Option<Position>,
-    /// The earliest runs in the indexes that the page has read.
+    /// The earliest close times in the indexes that the page has read.
     floors: Floors,
 }
 
@@ -124,7 +127,7 @@ pub struct Swept {
 #[derive(Debug, Clone, Default)]
 struct Skipped {
     floors: Arc<Floors>,
-    /// Where the previous sweep parked namespaces, and where this one did, by namespace id.
+    /// Where the previous sweep parked namespaces, and where the current sweep did, by namespace id.
     resumed: BTreeMap<String, Position>,
     parked: BTreeMap<String, Position>,
 }
@@ -160,7 +163,7 @@ struct Policy {
 
 /// An index of a namespace's runs in one slot, by close time.
 struct Index {
-    /// Tells it from the namespace's other indexes under the same policy.
+    /// Distinguishes this index from the namespace's other indexes under the same policy.
     number: usize,
     /// The runs that closed from its floor on, and before `oldest_kept`.
     range: KeyRange,
@@ -321,7 +324,8 @@ impl Sweeper {
             if resumed.is_empty() && parked.is_empty() {
                 self.owed = 0;
             }
-            // A sweep over few namespaces is one short page, which is slow only if the node has stalled.
+            // A sweep over few namespaces is one short page, which is slow only if the node has stalled. So do not
+            // count the time of a sweep's last page.
             self.searched += if swept.next.is_some() { took } else { Duration::ZERO };
         }
         if swept.next.is_none() {
@@ -383,7 +387,8 @@ impl Policy {
         Self { retentions, archives }
     }
 
-    /// Returns the indexes that have all expired runs. A sweep moves towards smaller keys, so the last comes first.
+    /// Returns the indexes that have all expired runs. A sweep moves towards smaller keys, so the index with the
+    /// greatest keys comes first.
     fn indexes(&self, at: &Position, floors: &Floors, now: UnixNanos) -> Vec<Index> {
         let limited = || self.retentions.into_iter().filter(|(_, retention)| *retention > 0);
         let Some(shortest) = limited().map(|(_, retention)| retention).min() else {
@@ -514,7 +519,8 @@ impl<'a> Page<'a> {
 
     /// Adds the expired runs of one namespace in one slot. If they fill the page, returns the last index key.
     fn read_namespace(&mut self, at: &Position, policy: Policy) -> Result<Option<Bytes>, Error> {
-        // Even a policy without indexes must be noted, because it leaves this slot out.
+        // Note the policy even if it reads no index. This slot is then left out, so floors that the sweep finds under
+        // another policy must not be trusted.
         self.swept.floors.note(&at.namespace_id, policy, 0, UnixNanos::MAX);
         for Index {
             number,

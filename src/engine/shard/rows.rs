@@ -1,4 +1,5 @@
-//! Encodes the state machine's rows as writes to the store.
+//! Encodes the state machine's rows as writes to the store. The actor calls this through `limits.rs`, and `loader.rs`
+//! decodes the rows again.
 //!
 //! # Contract
 //! Most variants of [`Row`] write a single key. `Visibility` also updates the indexes and counters, and `PurgeRun`
@@ -341,7 +342,8 @@ pub fn purge(slot: Slot, run: &Run, batch: &mut BatchBuilder) {
     if run.head.next_event_id > FEW_EVENTS {
         return batch.delete_range(&keys::history_rows(slot, &run.id));
     }
-    // The batch boundaries are unknown here, so delete the key of every event.
+    // An event batch is stored under the id of its first event. Those ids are unknown here, so delete the key of every
+    // event.
     for event in 1..run.head.next_event_id {
         batch.delete_row(slot, &Key::history(&run.id, event));
     }

@@ -40,7 +40,8 @@ impl SizeWarnings {
         grown("limit.mutableStateSize.warn", thresholds.state_bytes, |run| {
             run.head.state_bytes
         });
-        // Measuring a memo takes time in proportion to its entries.
+        // Measuring a memo takes time in proportion to its entries, so do it only if the row that holds the memo has
+        // changed.
         if before.is_none_or(|before| !Arc::ptr_eq(&before.fields, &run.fields)) {
             grown("limit.memoSize.warn", thresholds.memo_bytes, |run| {
                 largest(&run.fields.memo)
@@ -49,7 +50,7 @@ impl SizeWarnings {
         let added = run.head.history_size - before.map_or(0, |before| before.head.history_size);
         for row in &step.rows {
             let (key, threshold, size) = match row {
-                // An event's size approximates that of its payloads. Measure only if the step wrote enough to matter.
+                // An event is about as large as its payloads. Measure only if the step wrote enough to matter.
                 Row::History { events, .. } if added > thresholds.blob_bytes => {
                     ("limit.blobSize.warn", thresholds.blob_bytes, largest(events))
                 }

@@ -3,13 +3,13 @@
 //!
 //! # Contract
 //! - The metadata records the planned split and every replica is told of it, so whichever replica leads carries it out.
-//!   The request names the shard's *generation*, which rises with each split, so it cannot be applied twice.
+//!   The request names the shard's generation, which rises with each split, so it cannot be applied twice.
 //! - The actor persists its soft starts first, as it does before a leadership transfer. Callers that still wait are
 //!   redirected, and their retries find the half that has their slot. A leader that cannot run an actor splits without
 //!   one.
 //! - The rows that record which broker owns a concurrency limit (`permits.rs`) are the only rows that belong to a shard
-//!   and not to a slot. The entry copies them to the child's first slot, or the child would accept the ballot of a
-//!   deposed broker.
+//!   and not to a slot. The entry copies them to the child's first slot, or the child would let a deposed broker start
+//!   tasks.
 
 use std::ops::ControlFlow;
 
@@ -40,7 +40,8 @@ struct Request {
 }
 
 impl Shard {
-    /// Has this `generation` of the shard split as soon as this node leads it. The metadata must have the intent.
+    /// Makes this `generation` of the shard split as soon as this node leads it. The metadata must already record the
+    /// planned split.
     pub fn request_split(&self, generation: u64, split: Split) {
         let mut latest = self.split.latest.lock();
         if latest.is_none_or(|latest| latest.generation < generation) {

@@ -37,7 +37,8 @@ struct Waiting {
     starts: VecDeque<Row>,
     /// Time of the tick that was used last.
     used: UnixNanos,
-    /// The length of `starts` above which the aborted ones are next removed, so that they cannot pile up.
+    /// The length of `starts` above which the starts that their schedules have given up are next removed, so that they
+    /// cannot pile up.
     prune_above: usize,
 }
 
@@ -46,7 +47,8 @@ impl StartRateLimiter {
     /// all other rows, plus the held starts that the limit now allows.
     ///
     /// `rate_of` gives starts per second by namespace name (0: no limit). Held rows for which `exists` is false are
-    /// dropped: they were aborted, or their receipt may be gone and sending them could start a workflow twice.
+    /// dropped: their schedule gave them up, or their row was deleted. In the second case the receiver may no longer
+    /// recognize a duplicate, so sending them could start a workflow twice.
     pub fn admit(
         &mut self,
         mut rows: Vec<Row>,

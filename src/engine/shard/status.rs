@@ -48,7 +48,8 @@ struct Progress {
     work: Work,
 }
 
-/// The decisions of the current epoch, as sums that decay exponentially.
+/// The time that the actor has spent deciding messages in the current epoch, and the number of those messages, as sums
+/// that decay exponentially.
 #[derive(Debug, Default, Clone, Copy)]
 struct Work {
     updated: Option<Instant>,
@@ -104,14 +105,15 @@ impl Shard {
             quarantined,
             archive_backlogs,
             archive_backlogs_complete,
-            // The node adds this, because its shards share one store.
+            // The node fills this in, because its shards share one store.
             data_bytes: 0,
             load,
             quieter_half_share,
         })
     }
 
-    /// Returns the backlogs of this node's archiver for the shard, and whether it has counted all due runs.
+    /// Returns the backlogs of this node's archiver for the shard, and whether it has counted all runs that wait for
+    /// archival.
     pub fn archive_backlogs(&self, meta: &MetaView) -> (Vec<ArchiveBacklog>, bool) {
         let due_runs = self.monitor.0.lock().due_runs.clone();
         let (mut backlogs, is_counted) = due_runs
@@ -178,7 +180,8 @@ impl Monitor {
         };
     }
 
-    /// Returns the share of recent time that the actor spent deciding, and the quieter half's share of its decisions.
+    /// Returns the share of recent time that the actor spent deciding, and the share of its decisions that were in the
+    /// less busy half of its slots. The second number shows how evenly a split would divide the load.
     fn load(&self) -> (f32, f32) {
         let Work {
             seconds,
@@ -196,7 +199,7 @@ impl Monitor {
         self.0.lock().iteration_began = None;
     }
 
-    /// Publishes the due runs of the current epoch, until it ends.
+    /// Publishes the current epoch's index of runs that wait for archival, until it ends.
     pub fn set_due_runs(&self, due_runs: Arc<DueRuns>) {
         self.0.lock().due_runs = Some(due_runs);
     }
@@ -242,7 +245,7 @@ pub enum EpochEndReason {
     #[error("leadership lost")]
     NotLeader,
     /// A batch could not be committed, or may still commit.
-    #[error("proposal rejected or outcome unknown")]
+    #[error("a write was rejected or not confirmed")]
     Unknown,
     /// The store could not be read.
     #[error("storage read failed")]

@@ -2,8 +2,9 @@
 //!
 //! # Contract
 //! Every row that exists throughout a scan is visited exactly once. A row that is written or deleted during the scan
-//! may or may not be visited, so the caller must learn of such changes in another way. The rows of one owner
-//! (`keys::owner`) are visited in order, and within one page.
+//! may or may not be visited, so the caller must learn of such changes in another way. Rows that are loaded together,
+//! such as the outbox rows of one entity, have the same *owner* (`keys::owner`). The rows of one owner are visited in
+//! order, and within one page.
 //!
 //! Adjacent rows form *groups*, such as the tasks of one queue in one slot. A scan first visits the *head* of every
 //! group, which is its first few rows, and then takes turns among the remaining *tails*. So the time until a group is
@@ -72,7 +73,8 @@ impl TableScan {
                 self.read_heads(store, range, &mut visit)?;
             } else if let Some(tail) = self.tails.pop_front() {
                 let rest = self.read_range(store, &tail, TURN_ROWS, &mut visit)?;
-                // The group of a key that cannot be parsed ends at that key, but the tail goes on.
+                // The group of a key that cannot be parsed ends at that key, but the tail continues after it. So keep
+                // the tail's own end.
                 self.tails.extend(rest.map(|rest| KeyRange::new(rest.start, tail.end)));
             }
             self.budget = self.budget.saturating_sub(SEEK_COST);

@@ -7,8 +7,8 @@
 //!
 //! The clock jumps to the next deadline of an entity, or to the end of a sleep if that is earlier, when:
 //! - nothing is due, and no workflow task, query or message between entities is in flight, and
-//! - there are at least as many unlocking sleeps as locks and activity attempts together. An activity that sleeps thus
-//!   does not keep the clock from jumping, as it does on Temporal's test server.
+//! - there are at least as many unlocking sleeps as locks and activity attempts together. So an activity in an
+//!   unlocking sleep does not keep the clock from jumping, whereas it does on Temporal's test server.
 //!
 //! A task that waits for a worker is in flight too, until it has been the only obstacle for [`UNPOLLED_AFTER`]. It then
 //! counts as *unpolled*, the log names its workflow, and the clock no longer waits for it.
@@ -33,7 +33,8 @@ use super::EntityKey;
 /// How long a task may wait for a worker while a test waits for the clock. A worker that is starting has this long to
 /// send its first poll.
 const UNPOLLED_AFTER: Duration = Duration::from_secs(5);
-/// How long no worker must have been active as well. A worker with one free slot polls again within this time.
+/// A task counts as unpolled only if, in addition, no worker has had a task for this long. A worker with one free slot
+/// polls again within this time.
 const QUIET_TIME: Duration = Duration::from_millis(500);
 
 /// A clock that runs at the speed of the wall clock, and skips the periods in which nothing happens.
@@ -58,10 +59,12 @@ struct State {
     locks: i64,
     /// Whether any entity has ever waited for something.
     has_run: bool,
-    /// The sleeps in progress, by end time and id, and whether each one unlocks. Each belongs to an admitted call.
+    /// The sleeps in progress, by end time and id, and whether each one unlocks. Each sleep belongs to a call that
+    /// passed admission, which bounds their number.
     sleeps: BTreeMap<(UnixNanos, u64), bool>,
     next_sleep_id: u64,
-    /// The entities that wait for something. Their rows are in memory too, and are larger.
+    /// The entities that wait for something. This map needs no limit, because their rows are in memory too, and are
+    /// larger.
     entities: BTreeMap<EntityKey, Tracked>,
     /// The totals and the deadlines of `entities`. The queued tasks do not include the unpolled ones.
     busy: usize,
@@ -154,7 +157,7 @@ impl TestClock {
             if before.waits.queued == waits.queued {
                 queued_at = before.queued_at;
             }
-            // A queue that has lost a task may have a worker now.
+            // A queue that has lost a task may have a worker now, so it no longer counts as unpolled.
             unpolled = before.unpolled;
             unpolled.retain(|queue| waits.queued.get(queue) >= before.waits.queued.get(queue));
         }

@@ -16,7 +16,7 @@ use super::CallError;
 /// A long poll is decided again whenever its run changes. Only this many of its steps are recorded.
 const STEPS_MAX: usize = 8;
 
-/// The record of one traced request. Clones share it.
+/// The timestamps of one traced request. Clones share it.
 #[derive(Debug, Clone)]
 pub struct RequestTrace(Arc<Inner>);
 

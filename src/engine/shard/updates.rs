@@ -1,5 +1,8 @@
 //! Callers that wait for a workflow update to be accepted, rejected or completed.
 //!
+//! `actor/decide.rs` parks a caller after its update's step, and `actor/decide/step.rs` calls [`settle`] after each
+//! step that changes an update.
+//!
 //! # Contract
 //! Waiting callers exist only in memory, like updates that no worker has accepted yet. When the epoch ends, they are
 //! redirected to the next leader. A caller that reaches the long poll timeout gets its update's current stage.
@@ -36,7 +39,9 @@ pub struct WaitingUpdate {
     /// The original input, kept to retry an update-with-start if its run closes.
     input: Input,
     respond: Responder,
-    until: Instant,
+    /// When the wait ends: at the long poll timeout, or at `deadline` if that is earlier.
+    reply_at: Instant,
+    /// The deadline of the client's call.
     deadline: Option<Instant>,
 }
 
@@ -53,7 +58,8 @@ impl UpdateWaits {
     }
 
     /// Parks the caller if its update has not reached the requested stage. Otherwise returns the responder, so that the
-    /// reply can be sent with this batch.
+    /// reply can be sent with this batch. If the entity is not cached, or already has `WAITING_MAX` waiting callers,
+    /// the responder is returned too, and the caller gets the current stage without waiting.
     pub fn wait(
         &mut self,
         entities: &mut EntityCache,
@@ -84,7 +90,7 @@ impl UpdateWaits {
             .frontend
             .history_wait_ms;
         let longest = Instant::now() + Duration::from_millis(wait_ms.unsigned_abs());
-        let until = deadline.map_or(longest, |deadline| deadline.min(longest));
+        let reply_at = deadline.map_or(longest, |deadline| deadline.min(longest));
         let input = input.clone();
         let status = status.clone();
         cached.updates.push(WaitingUpdate {
@@ -93,10 +99,10 @@ impl UpdateWaits {
             start,
             input,
             respond,
-            until,
+            reply_at,
             deadline,
         });
-        self.ends.insert((until, key.clone()));
+        self.ends.insert((reply_at, key.clone()));
         None
     }
 
@@ -106,7 +112,7 @@ impl UpdateWaits {
             let Some(cached) = entities.loaded(&key) else { continue };
             let (timed_out, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut cached.updates)
                 .into_iter()
-                .partition(|waiting| waiting.until <= now);
+                .partition(|waiting| waiting.reply_at <= now);
             cached.updates = waiting;
             for waiting in timed_out {
                 let action = if waiting.deadline.is_some_and(|deadline| deadline <= now) {
@@ -197,6 +203,7 @@ fn wanted(input: &Input) -> Stage {
             let policy = both.update.as_ref().and_then(|request| request.wait_policy.as_ref());
             or_completed(policy.map_or(Stage::Unspecified, WaitPolicy::lifecycle_stage))
         }
+        // Unlike an update, a poll that names no stage does not wait.
         Some(input::Kind::PollUpdate(request)) => request
             .wait_policy
             .as_ref()
@@ -242,6 +249,8 @@ fn settle_one(
     mut waiting: WaitingUpdate,
     event: &UpdateEvent,
 ) {
+    // Only an update-with-start that found a running workflow is retried. If the request started the run itself, its
+    // start has succeeded, and the caller is told that only the update failed.
     let may_retry = waiting.start.is_some() && !waiting.started_its_run();
     match event {
         UpdateEvent::Accepted => {

@@ -31,7 +31,7 @@ impl WakeThrottle {
         }
     }
 
-    /// Starts the grace period again, when a held cluster is resumed.
+    /// Starts the grace period again, when a held cluster or namespace is resumed.
     pub fn restart_grace_period(&mut self) {
         self.grace_ends = Instant::now() + FAILOVER_TIMER_GRACE;
     }
@@ -43,7 +43,8 @@ impl WakeThrottle {
 
     /// Takes the entities to wake now, and counts their wakes as in flight.
     pub fn take_due(&mut self, deadlines: &mut Deadlines, ready: &ReadyQueue, now: UnixNanos) -> Vec<EntityKey> {
-        // Wakes queued in a deferred namespace must not delay the timers of other namespaces.
+        // The actor defers the messages of a namespace that fills its batches (`ready.rs`). Wakes among those messages
+        // must not delay the timers of other namespaces, so they do not count towards the limit.
         let has_capacity = self.in_flight < deadlines::WAKES_MAX + ready.deferred_len();
         let due = if has_capacity {
             deadlines.due(now, &ready.deferred())
@@ -56,7 +57,8 @@ impl WakeThrottle {
 
     /// Returns when the next timer may fire, or `None` if there is none or too many wakes are in flight.
     pub fn next_due(&self, deadlines: &Deadlines, to_instant: impl Fn(UnixNanos) -> Instant) -> Option<Instant> {
-        // A jump in time may have brought rows within the horizon, and they are loaded only after the grace period.
+        // Wake up when the grace period ends, even if no deadline is in memory. After a jump in time, stored deadlines
+        // may be due soon, and they are loaded only after the grace period.
         if self.is_in_grace_period() {
             return Some(self.grace_ends);
         }

@@ -1,5 +1,7 @@
 //! A node's cache of *wide* event batches, which hold many events. A fan-out schedules all of its activities in one
-//! batch. Without the cache, each of them would read the whole batch from the store to find its input.
+//! batch. Without the cache, each of them would read the whole batch from the store to find its input. `delivery.rs`
+//! uses the cache when it starts an activity. In this file, a *batch* is always an event batch, which is stored as one
+//! row.
 //!
 //! # Contract
 //! Only batches that were read from the store are added. They are committed and never change, so the cache is valid
@@ -29,7 +31,7 @@ use super::history::EventRange;
 const EVENTS_MIN: usize = 8;
 /// Maximum number of cached batches.
 const BATCHES_MAX: usize = 64;
-/// The cache may use this fraction of the `entities` account.
+/// The cache may use the capacity of the memory budget's `entities` account, divided by this number.
 const ACCOUNT_DIVISOR: usize = 4;
 /// A batch is dropped once it has not been used for between one and two of these intervals.
 const IDLE_MAX: Duration = Duration::from_secs(5);

@@ -1,4 +1,6 @@
-//! Verifies a slot's visibility rows against the runs they describe. Backs `bristlecone visibility`.
+//! Verifies a slot's visibility rows against the runs they describe. Backs `bristlecone visibility`, through
+//! `routing/visibility/audit.rs`. This check is called an *audit*, and has nothing to do with the audit log. A run's
+//! visibility rows are its *record*, its index rows, and the counters that include it (`index.rs`).
 //!
 //! # Contract
 //! An audit reads part of one slot at a single point in time, and changes nothing. It recomputes each run's visibility
@@ -33,7 +35,7 @@ pub struct Scope {
     pub namespaces: Vec<String>,
     /// The id of the only namespace to check, or empty for all.
     pub only: String,
-    /// Index rows above this version may be missing.
+    /// Index rows that were introduced after this version of the index may be missing without being a fault.
     pub index_version: u32,
     /// The audit ends after visiting this many rows. A namespace's counters in the slot are checked as a whole, and so
     /// is its index if that has no fault.
@@ -211,7 +213,8 @@ pub fn wrong_counts(rows: &dyn Read, slot: Slot, namespace_id: &str) -> Result<(
 }
 
 /// Returns the number of a namespace's records in the slot, if its index has exactly their rows. Comparing checksums
-/// avoids looking up the record of each row. Returns `None` if there are too many for one slice.
+/// avoids looking up the record of each row. Returns `None` if the index differs, or if there are too many records to
+/// compare at once.
 fn records_if_index_is_exact(rows: &dyn Read, slot: Slot, namespace_id: &str) -> Result<Option<usize>, Error> {
     let mut checksum = 0;
     let mut records = 0;
@@ -372,7 +375,7 @@ impl Auditor<'_> {
         Ok(())
     }
 
-    /// Finds a visibility record whose run does not exist.
+    /// Reports a fault if the run of a visibility record does not exist.
     fn check_record(&mut self, namespace_id: &str, run_id: &str) -> Result<(), Error> {
         let head = loader::head(self.rows, self.slot, run_id)?;
         if head.is_some_and(|head| head.namespace_id == namespace_id && !head.is_staged) {
@@ -392,7 +395,7 @@ impl Auditor<'_> {
         Ok(())
     }
 
-    /// Finds an index row that should not exist according to its run's record.
+    /// Reports a fault if an index row should not exist according to its run's record.
     fn check_index_row(&mut self, namespace_id: &str, row: &Key<'_>, key: &[u8]) -> Result<(), Error> {
         let Key::Index { run, .. } = row else { return Ok(()) };
         let run_id = run.to_string();

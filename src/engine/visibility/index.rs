@@ -1,4 +1,5 @@
-//! The layout of visibility rows: one record per run, index rows, and counters.
+//! The layout of visibility rows: one record per run, index rows, and counters. The shard calls [`write()`] for each
+//! step that changes a run's record.
 //!
 //! # Contract
 //! Queries return the record. Index rows only locate records; their value is empty except for a [`mark`].
@@ -14,7 +15,8 @@
 //! A new kind of index row needs a new [`INDEX_VERSION`], so that searches do not rely on it until it has been built
 //! for the existing runs.
 //!
-//! A counter holds the number of runs in a slot with a given namespace division, status and workflow type.
+//! A counter holds the number of runs in a slot with a given namespace division, status and workflow type. The
+//! *division* is the search attribute `TemporalNamespaceDivision`, which marks internal executions such as schedules.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -1,4 +1,5 @@
-//! Rewrites visibility rows from the runs they describe. Backs `bristlecone visibility rebuild`.
+//! Rewrites visibility rows from the runs they describe. Backs `bristlecone visibility rebuild`. The shard's actor runs
+//! it between batches (`shard/reindex.rs`), for the runs in which `audit.rs` found a fault.
 //!
 //! # Contract
 //! A reindex reads the store directly, so the caller must have no unapplied writes; otherwise the reindex could undo

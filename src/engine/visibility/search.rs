@@ -1,13 +1,15 @@
-//! Executes a list or count query on one shard, in slices.
+//! Executes a list or count query on one shard, in slices, for `routing/visibility/serve.rs`. A *plan* is a set of key
+//! ranges that together contain every match. *Cost* is measured in index rows visited (`search/meter.rs`). A run's
+//! *record* is the row that holds its visibility data.
 //!
 //! # Contract
 //! A query usually has several possible plans ([`Filter::plans`]). Each plan is tried on a few slots with a
 //! proportionally smaller page, and the cheapest plan is used. Runs are assigned to slots by hash, so the sample is
 //! representative. A record is read only if the index rows leave open whether its run matches, or if it may be on the
-//! page. A count that filters only on status, type and division is served from the counters.
+//! page. A count that filters only on status, type and namespace division is served from the counters.
 //!
-//! A *slice* is one uninterrupted part of the search. It reads whole slots from one view of the store, so a run that
-//! changes during the search is found exactly once. At most one page of records is held in memory.
+//! A *slice* is one uninterrupted part of the search. It reads whole slots from one snapshot of the store, so a run
+//! that changes during the search is found exactly once. At most one page of records is held in memory.
 //!
 //! A list may limit the cost of scanning each sorted range. If that limit is reached, the page ends early at a
 //! *horizon*: the sort key up to which the page contains every match.
@@ -53,7 +55,8 @@ const SAMPLED_SLOTS: usize = 4;
 /// Cost budget for trying a plan. It is quadrupled, for up to [`BUDGETS`] rounds, until some plan fits.
 const FIRST_BUDGET: u64 = 1_024;
 const BUDGETS: u32 = 4;
-/// Once there is a horizon, a range may cost this many times as much to reach it. Slots differ by chance.
+/// Once there is a horizon, a range may cost this many times as much to reach it. The tolerance allows for slots that
+/// have more rows by chance.
 const HORIZON_TOLERANCE: u64 = 4;
 /// Maximum number of index rows that a count buffers before it reads other indexes or records to see if they match.
 const UNDECIDED_MAX: usize = 4_096;
@@ -65,7 +68,7 @@ pub enum SearchError {
     #[error(transparent)]
     Store(#[from] Error),
     /// The slice has reached its hard limit.
-    #[error("the search took too long")]
+    #[error("one slice of the search reached its limit of cost or time")]
     TooLong,
     /// The caller no longer waits for the result.
     #[error("the search was canceled")]
@@ -86,7 +89,7 @@ pub struct ShardSearch {
     cost: u64,
     plan: Option<(Plan, Lookup)>,
     found: Found,
-    /// The response to a scan, which has only one slice.
+    /// The response to a batch job's scan (`search/scan.rs`), which has only one slice.
     scanned: Option<ListPage>,
     routing: Option<Arc<MetaView>>,
 }
@@ -105,7 +108,7 @@ struct Found {
 }
 
 impl Plan {
-    /// Returns the plans of a query, the most promising first. The last suits any filter.
+    /// Returns the plans of a query, the most promising first. The last plan works for any filter.
     fn all(filter: &Filter, list: &VisibilityQuery) -> Vec<Self> {
         let in_order = if list.count_only {
             None
@@ -118,7 +121,8 @@ impl Plan {
             indexed.extend(filter.plans_by_duration());
         }
         if let Some(in_order) = &in_order {
-            // The same ranges cost less in order. Few runs have several values.
+            // Drop each plan that has all the ranges of `in_order`, because the same ranges cost less in the requested
+            // order. Ignore the range of runs with several values in this comparison, because few runs are in it.
             let is_several = |access: &Access| {
                 matches!(
                     access,
@@ -189,12 +193,12 @@ impl ShardSearch {
         self.slots.end = end.clamp(self.next, self.slots.end);
     }
 
-    /// Estimates its memory in bytes, without that of the filter and its plans.
+    /// Estimates the search's memory in bytes, excluding the filter and its plans.
     pub fn memory_bytes(&self) -> usize {
         self.found.page.memory_bytes()
     }
 
-    /// Searches at least one further slot, and returns the cost. `rows` must be a view, which does not change.
+    /// Searches at least one further slot, and returns the cost. `rows` must be a snapshot, which does not change.
     ///
     /// # Errors
     /// See [`SearchError`]. The search cannot continue afterwards.
@@ -318,7 +322,8 @@ impl<'a, 's> Search<'a, 's> {
         };
         self.is_sample = false;
         self.meter.budget_end = u64::MAX;
-        // If all are expensive, one that can stop early can at least return a short page.
+        // If every plan exceeded its budget, prefer a sorted plan: it can stop early, and so can at least return a
+        // short page.
         let sorted = || {
             plans
                 .iter()
@@ -571,7 +576,8 @@ impl<'a, 's> Search<'a, 's> {
         let mut key = self.filter.sort_values(&run);
         let close_end = key.len() + size_of::<i64>();
         append_default_key(close, start, &Id::new(&run.run_id), &mut key);
-        // If the last run of the previous page has closed since, it sorts after its old key.
+        // If the last run of the previous page has closed since, it now sorts after its old key. Recognize it by its
+        // start time and id, so that it is not returned twice.
         let was_last = key
             .get(close_end..)
             .is_some_and(|start_and_id| self.list.after.ends_with(start_and_id));

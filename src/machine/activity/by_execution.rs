@@ -1,4 +1,6 @@
 //! `UnpauseActivityExecution`, `ResetActivityExecution` and `UpdateActivityExecutionOptions` for a workflow's activity.
+//! These requests address a standalone activity unless they have a workflow id, in which case `dispatch.rs` sends them
+//! here.
 //!
 //! # Contract
 //! Each request is translated to the equivalent command in `operator.rs`. Those commands have no request id, so this
@@ -91,7 +93,8 @@ pub(crate) fn update_options(mut draft: Draft<'_>, request: &UpdateActivityExecu
     operator::update_activity_options(draft, &translated)
 }
 
-/// Returns the pending activity for a change. The change is discarded if the command fails or has no effect.
+/// Returns the pending activity so that the caller can record its request id. The change is discarded if the command
+/// fails or has no effect.
 fn find<'d>(draft: &'d mut Draft<'_>, execution: &WorkflowExecution, activity_id: &str) -> Option<&'d mut Activity> {
     let run_id = draft.find_running(Some(execution)).ok()?;
     let scheduled_event_id = *draft.run(&run_id).activity_ids.get(&String::from(activity_id))?;

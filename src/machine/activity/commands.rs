@@ -1,6 +1,8 @@
 //! Finds the running activities that a step has canceled, so that the shard can notify their workers immediately with a
 //! *worker command*.
 //!
+//! A worker's *control queue* is the task queue on which it receives worker commands.
+//!
 //! # Contract
 //! A worker command is only an optimization, because the response to the next heartbeat reports the cancellation too.
 //! Commands are therefore not stored, and may be lost.
@@ -17,7 +19,8 @@ use crate::Entity;
 use crate::entity::draft::Draft;
 
 /// Returns the tokens of the attempts that a step canceled, or abandoned by closing their workflow, by the control
-/// queue of their worker. `after` is [`crate::Step::next`], which must not be settled yet.
+/// queue of their worker. `after` is [`crate::Step::next`], before [`Entity::settle`] has discarded its list of
+/// changes.
 pub fn canceled(before: &Entity, after: &Entity) -> BTreeMap<String, Vec<ActivityTaskToken>> {
     let mut tokens: BTreeMap<String, Vec<_>> = BTreeMap::new();
     for run in before

@@ -31,7 +31,7 @@ pub(crate) fn heartbeat_activity(mut draft: Draft<'_>, input: &HeartbeatActivity
     }
     let response = RecordActivityTaskHeartbeatResponse {
         cancel_requested: found.activity.cancel_requested,
-        // The worker of a standalone activity is told of one command only.
+        // The worker of a standalone activity is told of one operator command only, so a pending reset hides a pause.
         activity_paused: found.activity.paused
             && !(found.activity.is_standalone_pause && found.activity.reset_requested),
         activity_reset: found.activity.reset_requested,

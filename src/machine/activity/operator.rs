@@ -3,7 +3,7 @@
 //! # Contract
 //! | State when paused | Effect |
 //! |---|---|
-//! | waiting for a worker, or in backoff | removed from the backlog; timeouts do not fire |
+//! | waiting for a worker, or in backoff | no longer offered to workers; timeouts do not fire |
 //! | started | keeps running; heartbeat responses report the pause; a retry waits until it is unpaused |
 //!
 //! Each activity has a stamp, a counter that is copied into the tasks offered for it. Rescheduling the activity changes
@@ -324,6 +324,7 @@ fn select(
     Ok((run_id, ids))
 }
 
+/// Returns whether the activity is one of the waiting activities that a batch operation is restricted to.
 fn is_among(activity: &record::Activity, only: &WaitingActivities) -> bool {
     !is_started(activity)
         && (!only.is_retrying || (activity.attempt > 1 && !activity.paused))

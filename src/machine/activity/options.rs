@@ -1,4 +1,5 @@
-//! Merges and validates an update of activity options according to its field mask.
+//! Merges and validates an update of activity options according to its field mask. The operator commands for a
+//! workflow's activities and for standalone activities both use it.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;
@@ -99,6 +100,7 @@ pub(super) fn normalize(
         heartbeat_timeout: options.heartbeat_timeout,
         ..ScheduleActivityTaskCommandAttributes::default()
     };
+    // The run timeout is passed as 0, so it does not cap the new timeouts.
     let completed = validate::activity::complete(&command, 0, workflow_queue, limits)?;
     Ok(ActivityOptions {
         task_queue: completed.task_queue,

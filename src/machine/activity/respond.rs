@@ -150,7 +150,8 @@ pub(super) fn fail_attempt(
     worker_version: Option<&WorkerVersionStamp>,
 ) {
     let FoundActivity { run_id, activity } = found;
-    // A standalone activity has not timed out just because its worker reports a timeout.
+    // If the worker of a standalone activity reports a schedule-to-start or schedule-to-close timeout as its failure,
+    // the activity itself has not timed out. So it closes as a non-retryable failure.
     let is_only_reported = draft.id().kind().is_standalone_activity() && retry::is_schedule_timeout(failure.as_ref());
     let retry_state = match retry::schedule_retry(draft, run_id, activity, failure.as_ref()) {
         Ok(()) => return,

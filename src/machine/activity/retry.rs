@@ -1,4 +1,5 @@
-//! Decides whether to retry an attempt that failed or timed out, and schedules the retry.
+//! Decides whether to retry an attempt that failed or timed out, and schedules the retry. `respond.rs` and `timeout.rs`
+//! call it.
 
 use bristlecone_proto::record;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType};
@@ -43,7 +44,8 @@ pub(super) fn schedule_retry(
     Ok(())
 }
 
-/// A pause does not affect whether or when a standalone activity is retried. A reset retries it after any failure.
+/// Like [`schedule_retry`], for a standalone activity. A pause does not affect whether or when it is retried. If an
+/// operator has requested a reset, it is retried even after a non-retryable failure.
 fn retry_standalone(
     draft: &mut Draft<'_>,
     run_id: &str,
@@ -53,10 +55,11 @@ fn retry_standalone(
     let id = activity.scheduled_event_id;
     if activity.reset_requested && !activity.cancel_requested && !is_schedule_timeout(failure) {
         next_attempt(draft, run_id, id, failure, None);
+        // No jitter is added.
         standalone::apply_reset(draft, run_id, 0);
         return Ok(());
     }
-    // A requested delay of zero means the policy's interval.
+    // A requested delay of zero means the policy's interval, so decide as if there were no failure to request one.
     let types = activity
         .retry_policy
         .as_ref()

@@ -3,7 +3,9 @@
 //!
 //! # Contract
 //! A fully busy worker does not poll, so a running attempt may be the only evidence that the worker exists. The mark is
-//! a permit (`entity/permits.rs`) with `busy_version` set. The shard limits the number of these permits.
+//! a permit, the row that otherwise counts an attempt towards a concurrency limit (`entity/permits.rs`). Its
+//! `busy_version` is set to the deployment version that the worker serves. The shard limits the number of these
+//! permits.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -20,7 +22,8 @@ use crate::workflow::routing;
 /// A worker counts as present for this long after a poll. A running worker polls or sends a heartbeat every minute.
 pub const PRESENCE_TIME: Duration = Duration::from_secs(90);
 
-/// Marks an attempt that a worker without known heartbeats has just started, if it is long.
+/// Marks an attempt that has just started, if it is long (see [`is_long`]). Call it only if the worker is not known to
+/// send worker heartbeats.
 pub(crate) fn after_start(draft: &mut Draft<'_>, run_id: &str, id: i64) {
     if let Some(activity) = draft
         .run(run_id)
@@ -51,15 +54,15 @@ pub(crate) fn after_import(draft: &mut Draft<'_>, run_id: &str) {
     }
 }
 
-/// Applies an operator's `change`, and marks a running attempt that it makes long. Whether the attempt's worker sends
-/// heartbeats is no longer known.
+/// Applies an operator's `change` to an activity, and marks its running attempt if the change makes the attempt long.
+/// It is no longer known whether that attempt's worker sends worker heartbeats, so assume that it does not.
 pub(super) fn around_change(draft: &mut Draft<'_>, run_id: &str, id: i64, change: impl FnOnce(&mut Draft<'_>)) {
     let short = draft
         .run(run_id)
         .activities
         .get(&id)
         .filter(|activity| is_started(activity) && !is_long(activity));
-    // The change may also move later attempts to another queue.
+    // Read the queue first, because the change may move later attempts to another queue.
     let queue = short.map(|activity| activity.task_queue.clone());
     change(draft);
     if let Some(queue) = queue
@@ -93,7 +96,7 @@ fn mark(draft: &mut Draft<'_>, run_id: &str, id: i64, queue: &str) {
     let Some(activity) = run.activities.get_mut(&id) else {
         return;
     };
-    // The permit also counts towards a concurrency limit that is set later.
+    // The permit also counts towards a concurrency limit that is set later, so it needs the fairness key.
     let priority = tasks::merge(run.head.priority.as_ref(), activity.priority.as_ref()).unwrap_or_default();
     let permit = Permit {
         task_queue: queue.into(),
@@ -106,7 +109,8 @@ fn mark(draft: &mut Draft<'_>, run_id: &str, id: i64, queue: &str) {
     permit.busy_worker = worker;
 }
 
-/// Returns whether an attempt is running, and may outlast the memory of its worker's last poll.
+/// Returns whether an attempt is running, and its start-to-close timeout exceeds [`PRESENCE_TIME`]. Its worker may then
+/// stop counting as present before the attempt ends.
 fn is_long(activity: &Activity) -> bool {
     let timeout = duration_nanos(activity.start_to_close_timeout.as_ref());
     is_started(activity) && Duration::from_nanos(timeout.unsigned_abs()) > PRESENCE_TIME

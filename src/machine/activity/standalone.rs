@@ -191,7 +191,8 @@ pub(crate) fn start(mut draft: Draft<'_>, request: &StartActivityExecutionReques
     draft.finish(reply)
 }
 
-/// Returns whether the caller may run the first attempt. It must not bypass a delay, a limit or a deployment's routing.
+/// Returns whether the caller may run the first attempt. An eager start must not bypass a start delay, a limit on the
+/// task queue, or the queue's routing to a deployment version.
 fn may_start_eagerly(
     draft: &Draft<'_>,
     request: &StartActivityExecutionRequest,
@@ -205,7 +206,8 @@ fn may_start_eagerly(
         && routing::target(draft, TaskKind::Activity, queue, "").version.is_empty()
 }
 
-/// Returns the attempt that this request started eagerly, unless it has ended or a heartbeat shows that it arrived.
+/// Returns the attempt that this request started eagerly, unless the attempt has ended or a heartbeat shows that the
+/// caller has received it.
 fn eager_task(draft: &Draft<'_>, run_id: &str, request_id: &str) -> Option<Reply> {
     let activity = draft.get(run_id)?.activities.get(&SCHEDULED_EVENT_ID)?;
     if activity.request_id != request_id || activity.last_heartbeat_time.is_some() {
@@ -354,7 +356,8 @@ fn validate_request(
         priority: request.priority.clone(),
         ..ScheduleActivityTaskCommandAttributes::default()
     };
-    let command = validate::activity::complete(&command, 0, "", ctx.limits).map_err(invalid)?;
+    // There is no workflow, so there is no run timeout (0) and no workflow task queue.
+    let command = validate::activity::complete(&command, 0, validate::NO_PARENT_QUEUE, ctx.limits).map_err(invalid)?;
     request.start_delay = validate::duration(request.start_delay.as_ref())
         .map_err(|error| reply::invalid_argument(format!("invalid StartDelay: {error}")))?;
     check_length(

@@ -1,4 +1,6 @@
 //! Starts an activity attempt for a worker, and undoes a start that never reached the worker.
+//!
+//! A run's *version transition* is its move to another deployment version (`workflow/routing.rs`).
 
 use alloc::vec::Vec;
 
@@ -49,7 +51,8 @@ pub(crate) fn start_activity(mut draft: Draft<'_>, input: &StartActivity) -> Ste
     if !may_start {
         return draft.reject(routing::misrouted());
     }
-    // This persists a soft start, which may begin a version transition.
+    // Beginning the transition persists a soft start of the run's workflow task, which may begin a version transition.
+    // So the version is checked again below.
     draft.begin_transition(run_id);
     if rules::pause_if_matched(&mut draft, run_id, id) {
         return draft.finish(reply::rejected(stale()));
@@ -107,7 +110,8 @@ fn stale() -> Rejection {
 }
 
 /// Eagerly starts an activity that was scheduled in this step, on the worker that scheduled it. Returns `None` if the
-/// activity is no longer pending, is paused, or is on a limited queue. The transition must have begun.
+/// activity is no longer pending, is paused, or is on a queue with a concurrency or rate limit. The transition must
+/// have begun.
 ///
 /// `request_id` is the request id of the workflow task's start, which [`started_eagerly`] uses to find the activity.
 pub(crate) fn start_eagerly(
@@ -222,13 +226,15 @@ pub(super) fn token(id: &EntityId, run_id: &str, activity: &record::Activity) ->
         activity_type: activity.activity_type.clone(),
         attempt: activity.attempt,
         started_time: activity.started_time,
+        // Temporal's failover version, which this server does not use.
         version: 0,
         is_imported: false,
     }
 }
 
-/// Returns the schedule-to-close timeout, extended to the end of the grace period after a hold. SDKs enforce it too,
-/// and would cancel an attempt whose result is still accepted.
+/// Returns the schedule-to-close timeout, extended to the end of the grace period after a hold. No timeout fires in
+/// that period, but SDKs enforce this timeout too, and would otherwise cancel an attempt whose result is still
+/// accepted.
 fn schedule_to_close(draft: &Draft<'_>, run: &Run, activity: &record::Activity) -> Option<prost_types::Duration> {
     let timeout = duration_nanos(activity.schedule_to_close_timeout.as_ref());
     match (draft.ctx().timeouts_postponed_until(), &activity.first_scheduled_time) {
@@ -260,7 +266,8 @@ pub(super) fn started(
         scheduled_batch_id: activity.scheduled_batch_id,
         attempt: activity.attempt,
         heartbeat_details: activity.heartbeat_details.clone(),
-        // A standalone activity's first attempt is scheduled for the end of its start delay.
+        // A standalone activity's `first_scheduled_time` is the end of its start delay, so report the time of its start
+        // request instead.
         scheduled_time: run
             .head
             .standalone

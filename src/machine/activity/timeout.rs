@@ -1,4 +1,4 @@
-//! Activity timers: the four timeouts and the retry backoff.
+//! Activity timers: the four timeouts and the retry backoff. `entity/wake.rs` calls [`wake`] when one of them is due.
 
 use alloc::boxed::Box;
 use alloc::format;
@@ -92,7 +92,7 @@ fn time_out(draft: &mut Draft<'_>, run_id: &str, activity: &record::Activity, ti
     if out_of_time {
         let of_attempt = core::mem::replace(&mut timeout, with_last_attempt(retry_deadline_exceeded(), activity));
         timeout.source.clone_from(&of_attempt.source);
-        // A closed standalone activity still describes how its last attempt ended.
+        // A closed standalone activity still describes how its last attempt ended, so keep that attempt's own timeout.
         let now = timestamp(draft.now());
         if is_standalone && let Some(closing) = draft.run_mut(run_id).activities.get_mut(&activity.scheduled_event_id) {
             closing.last_failure = Some(of_attempt);
@@ -128,6 +128,7 @@ fn with_last_attempt(mut timeout: Failure, activity: &record::Activity) -> Failu
 /// If two deadlines are equal, the earlier entry in `events` wins. Ties occur for an eager activity, which is scheduled
 /// and started at the same instant. The timeouts that count from scheduling win, because they logically began first.
 fn next(activity: &record::Activity) -> Option<(UnixNanos, Timer)> {
+    // A pause stops all timers of a workflow's activity. The timeouts of a paused standalone activity keep running.
     if activity.paused && !activity.is_standalone_pause {
         return None;
     }

@@ -1,4 +1,4 @@
-//! Validates the callbacks of a request, and attaches them to a run.
+//! Validates the callbacks of a request, and attaches them to a run. `callback.rs` describes completion callbacks.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -28,8 +28,8 @@ pub(crate) enum Subject {
     NexusOperation,
 }
 
-/// Validates the callbacks and links of a request. Lowers the case of header names. For a workflow's start, removes
-/// the links that a callback carries too.
+/// Validates the callbacks and links of a request. Converts header names to lower case. For a workflow's start, removes
+/// from `links` each link that one of the callbacks also has.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` if a callback or link is invalid or over a limit, or `UNIMPLEMENTED` if a callback has no
@@ -135,7 +135,8 @@ pub(crate) fn attach_to_update(
             state: CallbackState::Standby.into(),
             ..record::Callback::default()
         };
-        // An open run has only rows for updates, and never deletes one.
+        // While a run is open, `run.callbacks` has only the callbacks of updates, and none is deleted. So its length
+        // gives the next free number.
         let number = FIRST_UPDATE_NUMBER + i64::try_from(run.callbacks.len()).unwrap_or(0);
         run.callbacks.put(number, standby);
     }

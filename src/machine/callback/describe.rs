@@ -1,4 +1,5 @@
-//! Reports the state of a run's callbacks.
+//! Reports the state of a run's completion callbacks, for the responses that describe a workflow, a standalone activity
+//! or a standalone Nexus operation.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -17,7 +18,7 @@ use crate::entity::calls;
 use crate::entity::draft::Draft;
 
 /// Returns the state of each of the run's callbacks, with the id of its update. The id is empty if the run's close
-/// triggers the callback, and those come first.
+/// triggers the callback, and such callbacks come first.
 pub(crate) fn describe(draft: &Draft<'_>, run_id: &str) -> Vec<(String, CallbackInfo)> {
     let run = draft.run(run_id);
     let of_updates = run

@@ -1,4 +1,5 @@
-//! The limits and retry settings of completion callbacks. The limits on a single callback are in [`crate::Limits`].
+//! The limits and retry settings of completion callbacks. The limits on a callback's URL and headers, and on the number
+//! of a workflow's callbacks, are in [`crate::Limits`].
 
 use crate::entity::calls::Backoff;
 

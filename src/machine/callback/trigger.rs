@@ -24,14 +24,15 @@ use crate::entity::draft::Draft;
 use crate::entity::{Run, calls};
 use crate::workflow::update::{self, UpdateEvent};
 
-/// Maximum size of an entity's due callbacks. Without it, an id that is reused while its destination is down would
-/// grow until it cannot be loaded.
+/// Maximum size of an entity's due callbacks. Without this limit, an entity whose id is reused while the callbacks'
+/// destination is down would grow until it cannot be loaded.
 const DUE_BYTES_MAX: usize = 8 << 20;
 
 /// Callbacks that share a trigger, with their numbers.
 type Group = Vec<(i64, record::Callback)>;
 
-/// Rebuilds the result that a finished callback has delivered from its run's history. The times are left unset.
+/// Rebuilds, from a run's history, the result that one of its finished callbacks has delivered. The times are left
+/// unset.
 pub fn delivered_result(run: &Run, history: &[HistoryEvent], callback: &record::Callback) -> Option<CallbackResult> {
     if callback.update_id.is_empty() {
         return close_result(run, history.iter());
@@ -46,7 +47,8 @@ pub fn delivered_result(run: &Run, history: &[HistoryEvent], callback: &record::
     }
 }
 
-/// Makes the callbacks due whose update or run has ended in this step. Changes to the run must have begun.
+/// Marks as due the callbacks whose update or run has ended in this step. The caller must have called one of the
+/// draft's `begin_` methods for the run.
 pub(crate) fn trigger(draft: &mut Draft<'_>, run_id: &str) {
     let run = draft.run(run_id);
     if run.callbacks.is_empty() && of_close(run).next().is_none() {
@@ -55,7 +57,8 @@ pub(crate) fn trigger(draft: &mut Draft<'_>, run_id: &str) {
     if !draft.was_running(run_id) {
         return;
     }
-    // A reset passes callbacks to the new run, except those that were attached in events that it does not reapply.
+    // A reset passes callbacks to the new run, except those that were attached in events that it does not reapply. Only
+    // the callbacks that stay with this run become due.
     let replacement = draft.get(&run.head.reset_run_id);
     let passed: BTreeSet<Vec<u8>> = replacement
         .into_iter()
@@ -165,7 +168,8 @@ fn make_due(draft: &mut Draft<'_>, run_id: &str, group: Group, result: CallbackR
 fn update_result(draft: &Draft<'_>, run_id: &str, update_id: &String) -> Option<CallbackResult> {
     let run = draft.run(run_id);
     let row = run.updates.get(update_id);
-    // The events that a reset copies count as new, so its run delivers their outcomes again, as in Temporal.
+    // The events that a reset copies count as new events of its step, so the new run delivers the outcomes of those
+    // updates again, as in Temporal.
     if let Some(event) = row.and_then(|row| draft.new_event(run_id, row.completed_event_id))
         && let Some(A::WorkflowExecutionUpdateCompletedEventAttributes(completed)) = &event.attributes
     {
@@ -231,7 +235,7 @@ fn of_outcome(outcome: Option<&Outcome>) -> CallbackResult {
     }
 }
 
-/// Nexus has no operations with several results, so only the first payload is delivered.
+/// Returns a successful result. A Nexus operation cannot have several results, so only the first payload is delivered.
 fn succeeded(result: Option<&Payloads>) -> CallbackResult {
     CallbackResult {
         result: result.and_then(|result| result.payloads.first().cloned()),
@@ -261,7 +265,8 @@ fn ended(message: &str, info: FailureInfo) -> CallbackResult {
     })
 }
 
-/// Returns the link that a caller records if the completion overtakes the response to its start request.
+/// Returns the link to this run that is delivered with the result. The Nexus caller records the link if the result
+/// arrives before the response to its start request.
 fn start_link(draft: &Draft<'_>, run_id: &str, row: &record::Callback) -> Link {
     let namespace = draft.id().namespace.clone();
     let id = draft.id().business_id().to_string();
@@ -291,7 +296,8 @@ fn start_link(draft: &Draft<'_>, run_id: &str, row: &record::Callback) -> Link {
     Link { variant: Some(variant) }
 }
 
-/// Refers to the event that registered a callback. A later event than the first may be buffered, and so has no id.
+/// Returns a reference to the event that registered a callback. Any event but the first may still be buffered and have
+/// no id, so such an event is identified by its request id.
 fn registering_event(run: &Run, request_id: &str) -> Reference {
     match run.head.request_ids.get(request_id) {
         Some(info) => Reference::RequestIdRef(RequestIdReference {

@@ -1,5 +1,8 @@
 //! Tracks which closed runs are due for archival, and which are archived.
 //!
+//! The *archiver* is the background job that uploads closed runs. The *parts* of a run are its history and its
+//! visibility record.
+//!
 //! # Contract
 //! In a namespace that archives, a workflow run becomes *due* in the step that closes it. A due run has a
 //! [`crate::Row::ArchiveDue`] row until the archiver reports it with [`Archived`], or until it is deleted.
@@ -22,7 +25,8 @@ pub(crate) fn archived(mut draft: Draft<'_>, archived: &Archived) -> Step {
     if draft.get(run_id).is_none_or(Run::is_running) {
         return draft.unchanged(reply::done());
     }
-    // The retention may have been extended while the run was due. 0 means unlimited.
+    // The retention may have been extended since the run became due, so purge only if the run has outlived the current
+    // retention too. A retention of 0 is unlimited, and `expired_retention` is 0 if the run has not expired.
     let head = &draft.run(run_id).head;
     let retention = draft.ctx().namespace.retention_of(head.status(), draft.ctx().now);
     let is_expired = (1..=head.expired_retention).contains(&retention);
@@ -39,7 +43,7 @@ pub(crate) fn archived(mut draft: Draft<'_>, archived: &Archived) -> Step {
         head.archive_records_key.clone_from(&archived.records_key);
     }
     if needs_archival(&draft, run_id) {
-        // The namespace's settings changed during the upload.
+        // The namespace's settings changed during the upload, so a part is still missing.
         make_due(&mut draft, run_id);
     } else {
         let head = &mut draft.run_mut(run_id).head;
@@ -65,10 +69,11 @@ pub(crate) fn checks_before_purge(draft: &Draft<'_>) -> bool {
     draft.id().kind() == EntityKind::Workflow && draft.ctx().namespace.archives.any()
 }
 
-/// Gives a closed run a new due row. Changes to the run must have begun.
+/// Gives a closed run a new [`crate::Row::ArchiveDue`] row. The caller must have called one of the draft's `begin_`
+/// methods for the run.
 pub(crate) fn make_due(draft: &mut Draft<'_>, run_id: &str) {
     let now = draft.ctx().now.0;
     let head = &mut draft.run_mut(run_id).head;
-    // The archiver has passed the old row, so the new one needs a later key.
+    // The archiver has already read past the old row, so the new row needs a later key.
     head.archive_due = now.max(head.archive_due + 1);
 }

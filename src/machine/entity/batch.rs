@@ -1,4 +1,5 @@
-//! Makes the operations of batch jobs idempotent.
+//! Makes the operations of batch jobs idempotent. A *batch job* runs one of Temporal's batch operations, and sends an
+//! input to each workflow that it selects. [`crate::step`] passes those inputs to [`once`].
 //!
 //! # Contract
 //! A job retries its unfinished operations after a failover. Request ids cannot deduplicate these retries. Most
@@ -25,8 +26,8 @@ pub(crate) fn once<'a>(mut draft: Draft<'a>, origin: &'a Origin, kind: &Kind) ->
         .batch_condition
         .as_ref()
         .and_then(|condition| condition.activities.as_ref());
-    // Deletions need no deduplication: a job deletes one run at a time, and deleting a run is idempotent. Staging
-    // changes nothing visible.
+    // Deletions need no deduplication: a job deletes one run at a time, and deleting a run is idempotent. A `Stage`
+    // input, which prepares a large reset, changes nothing visible.
     if matches!(
         kind,
         Kind::Delete(_) | Kind::DeleteStandalone(_) | Kind::DeleteNexus(_) | Kind::Stage(_)
@@ -49,14 +50,16 @@ pub(crate) fn once<'a>(mut draft: Draft<'a>, origin: &'a Origin, kind: &Kind) ->
     {
         return draft.reject(reply::workflow_completed());
     }
-    // If the step is rejected or changes nothing else, this entry is discarded with the rest of the draft.
+    // If the step is rejected or changes nothing else, the job's entry in this list is discarded with the rest of the
+    // draft.
     let jobs = &mut draft.record_mut().batch_jobs;
     if jobs.len() >= JOBS_MAX {
         jobs.remove(0);
     }
     jobs.push(job);
     let mut step = decide(draft, kind);
-    // A standalone execution rejects these if it has closed or is being canceled already, which is what the job wants.
+    // A standalone activity or Nexus operation rejects these inputs if it has closed or is already being canceled. That
+    // is the state that the job wants, so report success.
     let ends = matches!(
         kind,
         Kind::CancelStandalone(_) | Kind::TerminateStandalone(_) | Kind::CancelNexus(_) | Kind::TerminateNexus(_)

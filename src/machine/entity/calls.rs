@@ -122,6 +122,7 @@ pub(crate) fn retried(draft: &mut Draft<'_>, state: &CallState, failure: Failure
     let doublings = state.attempt.unsigned_abs().min(DOUBLINGS_MAX);
     let delay = backoff.initial.max(1).saturating_mul(1 << doublings);
     let delay = if backoff.max > 0 { delay.min(backoff.max) } else { delay };
+    // Shorten the delay by up to a fifth, so that calls that have failed together are not retried together.
     let delay = delay - draft.random_below(delay / 5);
     let now = draft.ctx().now.0;
     let mut next = state.clone();
@@ -141,7 +142,7 @@ pub fn change(before: Option<CallKey>, now: Option<CallKey>, rows: &mut Vec<Row>
 }
 
 /// Changes the state of each scheduled call in a description to blocked, if `is_blocked` selects its destination. Only
-/// the shard's leader knows which circuit breakers are open. Other replies are left unchanged.
+/// the shard's leader knows which circuit breakers are open. Replies that are not descriptions are left unchanged.
 pub fn mark_blocked(reply: &mut Reply, is_blocked: impl Fn(&str) -> bool) {
     let mark = |(state, reason): (&mut i32, &mut String), (scheduled, blocked): (i32, i32), destination: &str| {
         if *state == scheduled && is_blocked(destination) {

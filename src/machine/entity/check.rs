@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! A violation is always a bug, never a user error, and the shard quarantines the entity. The cost is proportional to
-//! the number of pending operations, so production checks only after suspicious steps. Tests check after every step.
+//! the number of pending operations, so the shard checks only a sample of the steps, and the steps of an entity that
+//! has already had a failure. Tests check after every step.
 
 use alloc::format;
 use alloc::string::String;
@@ -48,13 +49,15 @@ pub fn check(entity: &Entity) -> Result<(), Violation> {
     if record.current_status != run.head.status || record.request_ids != run.head.request_ids {
         return Err(Violation("entity record does not match its current run".into()));
     }
-    // The messages of an unsettled copy are in flight at its source.
+    // An *unsettled* run is a copy from a migration that cannot run here yet (`import.rs`). Its messages are in flight
+    // in Temporal, so it has no outbox rows for them.
     if run.is_running() && !run.head.is_unsettled {
         outbox::check(entity, run).map_err(Violation)?;
     }
     check_deadline(entity, record)
 }
 
+/// Checks that the entity's deadline row is not later than its real deadline. A `deadline_row` of 0 means no row.
 fn check_deadline(entity: &Entity, record: &record::Entity) -> Result<(), Violation> {
     let earliest = crate::entity::deadline::durable(entity);
     match (earliest, record.deadline_row) {
@@ -150,6 +153,7 @@ fn check_task(run: &Run) -> Result<(), String> {
         task.scheduled_time.is_some() && task.queue.is_some(),
         "workflow task has no scheduled time or queue",
     )?;
+    // A retried task has event ids, but its events are written to the history only when it completes.
     let virtual_ids = task.attempt > 1;
     ensure(
         virtual_ids || task.scheduled_event_id < run.head.next_event_id,

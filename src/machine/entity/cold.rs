@@ -1,7 +1,7 @@
 //! Signal request ids and completed updates that are read only on demand.
 //!
 //! # Contract
-//! A run must remember these for as long as it exists, to deduplicate retries. It keeps the first
+//! A run must remember these ids and updates for as long as it exists, to deduplicate retries. It keeps the first
 //! [`Limits::resident_ids_max`](crate::Limits::resident_ids_max) of each kind in its state. Later ones go to *cold*
 //! rows, which are not loaded with the run and do not count towards its state size.
 //!
@@ -24,7 +24,7 @@ use crate::entity::{Entity, Run};
 use crate::workflow::fold::BUFFERED_EVENT_ID;
 use crate::workflow::reset;
 
-/// A run forgets its lookups when it has more than this many.
+/// A run discards its cached lookups of cold rows when it has more than this many.
 const LOOKUPS_MAX: usize = 4_096;
 
 /// The key of a cold row within its run.
@@ -59,7 +59,7 @@ pub fn missing(entity: &Entity, input: &Input) -> Vec<(String, ColdId)> {
     runs.filter(|run| run.has_cold_rows()).flat_map(of_run).collect()
 }
 
-/// Forgets the lookups of each run that has many. Call it before collecting the ids for the next read.
+/// Discards the cached lookups of each run that has more than `LOOKUPS_MAX`. Call it before [`missing`].
 pub fn trim(entity: &mut Entity) {
     for run in entity
         .runs
@@ -120,7 +120,8 @@ impl Run {
     }
 }
 
-/// Moves the ids that the current step has finished with to cold rows, as far as the run has more than `resident_max`.
+/// If the run has more than `resident_max` signal request ids or updates, moves the excess to cold rows and returns
+/// those rows. Only entries that the current step has changed, and that will not change again, are moved.
 pub(crate) fn move_out(run: &mut Run, resident_max: usize) -> Vec<Row> {
     let mut moved = Vec::new();
     let signals = run.signal_requests.changes();
@@ -129,7 +130,7 @@ pub(crate) fn move_out(run: &mut Run, resident_max: usize) -> Vec<Row> {
         moved.push((ColdId::Signal(id.clone()), record::Update::default()));
     }
     if run.updates.len() > resident_max && run.updates.is_changed() {
-        // Callbacks refer to their updates outside of any step.
+        // A callback looks up its update outside of any step, when no cold row is read. So keep such updates loaded.
         let referenced: BTreeSet<&String> = run.callbacks.iter().map(|(_, callback)| &callback.update_id).collect();
         let updates = run.updates.changes().filter_map(|(id, _, now)| Some((id, now?)));
         let updates = updates.filter(|(id, update)| update.completed_event_id != 0 && !referenced.contains(id));
@@ -176,7 +177,7 @@ fn named_by(kind: &Kind) -> Vec<ColdId> {
             .map(|r| ColdId::Update(r.update_id.clone()))
             .collect(),
         Kind::CompleteWorkflowTask(r) => {
-            // A completion with more messages is rejected.
+            // A completion with more messages is rejected, so the further ones need no lookup.
             let messages = r
                 .request
                 .iter()

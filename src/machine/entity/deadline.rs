@@ -104,8 +104,8 @@ fn earliest_while_postponed(run: &Run, postponed: PostponedTimeouts) -> Option<U
         .min()
 }
 
-/// Iterates over [`Run::due`] in time order. Skips the timeouts that earlier wakes have postponed, so that a step's
-/// cost does not grow with their number.
+/// Iterates over [`Run::due`] in time order. Skips the timeouts that earlier `Wake` inputs have postponed, so that a
+/// step's cost does not grow with their number.
 fn unhandled_rows(run: &Run, postponed: Option<PostponedTimeouts>) -> impl Iterator<Item = &Due> {
     let at = postponed.map_or(UnixNanos::MIN, |postponed| {
         run.virtual_time(RealTime(postponed.handled_through)).saturating_add(1)
@@ -200,7 +200,8 @@ pub fn execution_expiration(run: &Run) -> Option<UnixNanos> {
 fn scalars(run: &Run) -> [Option<(UnixNanos, DueItem)>; 5] {
     let execution = execution_expiration(run).map(|at| (at, DueItem::ExecutionTimeout));
     let whole = run_expiration(run).map(|at| (at, DueItem::RunTimeout));
-    // The first workflow task is held while the run is paused, or until the parent has recorded this child's start.
+    // The first workflow task is not scheduled while the run is paused, or until the parent has recorded this child's
+    // start.
     let held = run.head.awaits_parent || run.is_paused();
     let first = match &run.head.first_task_backoff_until {
         Some(at) if !held => Some((nanos(at), DueItem::FirstTask)),
@@ -220,6 +221,7 @@ fn task(run: &Run) -> Option<(UnixNanos, DueItem)> {
     }
 
     let timeout = duration_nanos(task.start_to_close_timeout.as_ref());
+    // The timeout restarts at `extended_time` if the worker was still fetching a long history then.
     let started = task.started_time.as_ref().map(nanos)?.max(task.extended_time);
     Some((started.saturating_add(timeout), DueItem::TaskStartToClose))
 }

@@ -1,4 +1,5 @@
-//! DeleteWorkflowExecution, and purging of expired runs and of entities in deleted namespaces.
+//! Handles DeleteWorkflowExecution, and *purges* (deletes all rows of) expired runs and the entities of deleted
+//! namespaces. The shard's retention sweep sends the inputs for expired runs.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -16,7 +17,7 @@ use crate::{Run, Step, callback, schedule};
 /// As in Temporal, the deletion does not wait for archival. In a held namespace nobody is notified, because the run may
 /// live on in another cluster.
 pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequest) -> Step {
-    // A schedule's visibility record looks like a workflow's, so callers may delete it as one.
+    // A schedule's visibility record looks like a workflow's, so a caller may send this request to delete a schedule.
     if draft.entity().schedule.is_some() {
         return schedule::delete(draft);
     }
@@ -38,8 +39,9 @@ pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteWorkflowExecutionRequ
     draft.finish(reply::done())
 }
 
-/// Removes a closed run, or makes it due for archival if its namespace archives. Does nothing if the run is open or
-/// unknown, was restored less than a retention period ago, or if archival has just been turned off.
+/// Removes a closed run, or, if its namespace archives, leaves the removal to the archiver, which first checks that the
+/// archive has the run (`entity/archival.rs`). Does nothing if the run is open or unknown, was restored less than a
+/// retention period ago, or if archival has just been turned off.
 pub(crate) fn purge(mut draft: Draft<'_>, purge: &PurgeRun) -> Step {
     let is_kept = |run: &Run| {
         let restored = run.head.restored_time;

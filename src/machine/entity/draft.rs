@@ -3,10 +3,13 @@
 //! [`crate::step`] creates a draft and passes it to the input's handler, which makes all of its changes through the
 //! draft.
 //!
+//! A *transition* is one step's change to a run, and the run counts them. An *event batch* is a group of consecutive
+//! events that is stored as one row. A run's *virtual time* is real time plus the time that the run has skipped.
+//!
 //! # Contract
 //! Dropping a draft rolls the step back. To change a run, call [`Draft::begin_transition`] first. Then add events with
-//! [`Draft::add`], which immediately *folds* them (applies them to the run's state), and make changes that no event
-//! records through [`Draft::run_mut`]. Finally, [`Draft::finish`] computes the changed rows.
+//! [`Draft::add`], which immediately folds them, and make changes that no event records through [`Draft::run_mut`].
+//! Finally, [`Draft::finish`] computes the changed rows.
 //!
 //! | methods | purpose |
 //! |---|---|
@@ -81,7 +84,7 @@ pub(crate) struct Draft<'a> {
     work: Cell<usize>,
     /// The authenticated client that this step's events record.
     principal: Option<&'a Principal>,
-    /// The only activities that an operator's command may change, if a batch job restricts them.
+    /// The only activities that an operator's command may change, if a batch operation restricts them.
     pub(crate) only_activities: Option<&'a WaitingActivities>,
     /// The event group markers of the command that is being applied. They are attached to the command's first event.
     pub(crate) group_markers: Vec<EventGroupMarker>,
@@ -94,11 +97,13 @@ pub(crate) struct Draft<'a> {
 /// The events that a step appends to one run's history.
 #[derive(Debug, Default)]
 struct PendingHistory {
+    /// The event batches that have ended.
     finished: Vec<Vec<HistoryEvent>>,
+    /// The event batch that is still being added to.
     batch: Vec<HistoryEvent>,
     /// Ids of the started events numbered in this step, by scheduled or initiated event id.
     started_ids: BTreeMap<i64, i64>,
-    /// Deferred effects of buffered events. They are applied with the next numbered event, or when the step ends.
+    /// Deferred effects of buffered events. They are applied when the next event gets its id, or when the step ends.
     deferred: fold::Deferred,
     /// The run's new cold rows, which are read only on demand; see `entity/cold.rs`.
     cold: Vec<crate::Row>,
@@ -146,8 +151,8 @@ impl<'a> Draft<'a> {
         self.ctx
     }
 
-    /// Returns the step's time, in the virtual time of the open run or the schedule. Use it for events and for their
-    /// state, and [`StepContext::now`] for anything that outlives the run.
+    /// Returns the step's time, in the virtual time of the open run or the schedule. Use it for events and for the
+    /// state of the run or schedule, and [`StepContext::now`] for anything that outlives the run.
     pub fn now(&self) -> UnixNanos {
         self.ctx.now.0.saturating_add(self.time_offset)
     }
@@ -158,7 +163,7 @@ impl<'a> Draft<'a> {
         self.time_offset = offset;
     }
 
-    /// Returns the authenticated client that caused the step, if its namespace records that.
+    /// Returns the authenticated client that caused the step, if the namespace records its callers.
     pub fn principal(&self) -> Option<&'a Principal> {
         self.principal
     }
@@ -383,7 +388,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Assigns the next event id, folds the event, and appends it to the current batch.
+    /// Assigns the next event id, folds the event, and appends it to the current event batch.
     fn number(&mut self, run_id: &str, mut event: HistoryEvent) -> i64 {
         self.record_principal(&mut event);
         event.event_group_markers.append(&mut self.group_markers);
@@ -402,7 +407,8 @@ impl<'a> Draft<'a> {
     }
 
     fn record_principal(&self, event: &mut HistoryEvent) {
-        // A workflow task's started event must equal the one in its token, whichever call persists it.
+        // A workflow task's started event must equal the copy in the task token, whichever caller's request persists
+        // it. So it records no caller.
         if event.principal.is_none() && event.event_type() != EventType::WorkflowTaskStarted {
             event.principal = self.principal.cloned();
         }
@@ -422,7 +428,7 @@ impl<'a> Draft<'a> {
         (Arc::make_mut(run), writing)
     }
 
-    /// Ends the current event batch. History pages never split a batch.
+    /// Ends the current event batch. History pages never split an event batch.
     pub fn end_batch(&mut self, run_id: &str) {
         let (run, writing) = self.run_and_history(run_id);
         let Some(first) = writing.batch.first() else { return };
@@ -445,7 +451,8 @@ impl<'a> Draft<'a> {
     /// Returns the event with this id, if this step appended it.
     pub fn new_event(&self, run_id: &str, event_id: i64) -> Option<&HistoryEvent> {
         let writing = self.writing.get(run_id)?;
-        // Ids are consecutive, within a batch and from one batch to the next.
+        // Ids are consecutive, within an event batch and from one to the next, so the event can be found by its
+        // position.
         let ends_before = |batch: &Vec<HistoryEvent>| batch.last().is_none_or(|last| last.event_id < event_id);
         let batch = writing
             .finished
@@ -587,8 +594,8 @@ impl<'a> Draft<'a> {
         self.entity.current().map_or(0, Run::last_task_id).max(recorded)
     }
 
-    /// Inserts a run rebuilt from another run's history and makes it current. The batches are written unchanged. The
-    /// previous current run must already be closed, at the latest in this step.
+    /// Inserts a run rebuilt from another run's history and makes it current. The event batches are written unchanged.
+    /// The previous current run must already be closed, at the latest in this step.
     pub fn adopt_run(&mut self, mut run: Run, batches: Vec<Vec<HistoryEvent>>) {
         start_queue::enroll(self, &mut run, self.before.current());
         let record = self.record_mut();

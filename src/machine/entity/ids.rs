@@ -1,4 +1,5 @@
-//! Deterministic generation of ids from a step's random seed, UUID validation, and a stable hash.
+//! Deterministic generation of ids from a step's random seed, UUID validation, and a stable hash. Handlers get their
+//! ids through the methods of `Draft`, which count `n` up so that each id of a step is different.
 
 use alloc::format;
 use alloc::string::String;
@@ -10,6 +11,7 @@ use crate::context::StepContext;
 /// Returns the `n`-th version 4 UUID for this seed.
 pub fn uuid(seed: u128, n: u64) -> String {
     let (high, low) = bits(seed, n);
+    // The four bits at 0xf000 hold the UUID's version.
     format_uuid(high & !0xf000 | 0x4000, low)
 }
 
@@ -37,6 +39,7 @@ pub fn hash(bytes: impl Iterator<Item = u8>) -> u64 {
     })
 }
 
+/// Returns the `n`-th 128 random bits for this seed, as two halves.
 fn bits(seed: u128, n: u64) -> (u64, u64) {
     let high = mix((seed >> 64) as u64 ^ mix(n));
     let low = mix(seed as u64 ^ mix(n.wrapping_add(1 << 32)) ^ high.rotate_left(31));
@@ -44,6 +47,7 @@ fn bits(seed: u128, n: u64) -> (u64, u64) {
 }
 
 fn format_uuid(high: u64, low: u64) -> String {
+    // Set the two variant bits that RFC 9562 requires.
     let low = low & !(0b11 << 62) | 0b10 << 62;
     format!(
         "{:08x}-{:04x}-{:04x}-{:04x}-{:012x}",

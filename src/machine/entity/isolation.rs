@@ -12,9 +12,9 @@
 //! | between a parent and its child | if the receiver's own state names the sender as that relative |
 //! | any other | never |
 //!
-//! The receiver cannot tell which user caused a request, so the sending side must authorize it. Only two things may
-//! send a request to another namespace: a command from a worker, and a reset by a caller, that is authorized in both
-//! namespaces. An imported event never does, because anyone can forge a history file.
+//! The receiver cannot tell which user caused a request, so the sending side must authorize it. Only a worker's command
+//! and a reset may send a request to another namespace, and only if the worker or the caller of the reset is authorized
+//! in both namespaces. An imported event never sends one, because anyone can forge a history file.
 
 use alloc::format;
 
@@ -43,7 +43,7 @@ pub(crate) enum Access {
 pub(crate) fn check_delivery(draft: &Draft<'_>, sender: &EntityId, message: &Kind) -> Result<(), Rejection> {
     let is_local = sender.namespace_id == draft.id().namespace_id;
     let is_accepted = match message {
-        // After a recovery, a parent reports a lost child to itself.
+        // An entity may always send to itself. For example, after a recovery a parent reports a lost child to itself.
         _ if is_local && sender.encoded_id == draft.id().encoded_id => true,
         Kind::ChildClosed(closed) => {
             child::pending_namespace_id(draft, closed).is_none_or(|id| id == sender.namespace_id)
@@ -55,7 +55,7 @@ pub(crate) fn check_delivery(draft: &Draft<'_>, sender: &EntityId, message: &Kin
         Kind::ParentRecorded(recorded) => draft
             .get(&recorded.run_id)
             .is_none_or(|run| child::has_parent(run, sender)),
-        // The handlers of these messages act only on a run that has the named parent.
+        // The handlers of these messages act only on a run that has the named parent, so no check is needed here.
         Kind::ParentClosed(_) | Kind::AwaitChild(_) => true,
         _ => false,
     };
@@ -91,7 +91,7 @@ pub(crate) fn check_resend(
     )))
 }
 
-/// Checks an event of a history that is being restored. This warns the operator early if the restored run would be
+/// Checks an event of a history that is being restored. The error tells the operator early if the restored run would be
 /// unable to reach a namespace that its history names. Namespace ids that this cluster does not serve come from another
 /// cluster, and are ignored.
 ///

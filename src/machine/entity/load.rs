@@ -1,9 +1,10 @@
 //! Determines which runs a step needs, and rebuilds an entity from its stored rows.
 //!
 //! # Contract
-//! The shard loads the entity record, the outbox, the receipts, and the runs that [`runs_needed`] returns. A run is
-//! loaded with all its rows except the cold rows (`cold.rs`) and the history, of which only the first event is needed.
-//! Feeding the rows that steps have written to a [`Loader`] reproduces the entity's persisted state.
+//! The shard loads the entity record, the outbox, the receipts (the stored replies to other entities' messages), and
+//! the runs that [`runs_needed`] returns. A run is loaded with all its rows except those that are read only on demand
+//! (`cold.rs`) and the history, of which only the first event is needed. Feeding the rows that steps have written to a
+//! [`Loader`] reproduces the entity's persisted state.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

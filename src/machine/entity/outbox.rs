@@ -47,7 +47,7 @@ use crate::{Step, schedule, stuck};
 /// Returns the stored reply if the message has been delivered before.
 pub(crate) fn stored_reply(entity: &Entity, origin: &Origin) -> Option<Reply> {
     let receipt = entity.receipts.get(&key(origin.sender.as_ref()?, origin.sequence))?;
-    // Loading the entity has already checked that its receipts can be decoded.
+    // The loader has already checked that the entity's receipts can be decoded, so this error is not expected.
     Some(Reply::decode(receipt.reply.clone()).unwrap_or_else(|error| {
         let message = format!("corrupt record: Receipt.reply cannot be decoded: {error}");
         reply::rejected(reply::plain(reply::code::INTERNAL, message))
@@ -173,6 +173,7 @@ pub(crate) fn apply_blocked(mut draft: Draft<'_>, report: &DeliveryBlocked) -> S
     };
 
     let blocks = is_newly_blocked(send, obstacle);
+    // A schedule has no runs, so its messages have no run id.
     let is_from_schedule = send.run_id.is_empty();
     let is_recorded = stuck::messages::record(&mut draft, sequence, obstacle);
     if blocks && let Some(send) = draft.send_mut(sequence) {
@@ -204,7 +205,7 @@ pub fn needs_operator(obstacle: Obstacle) -> bool {
     matches!(obstacle, Obstacle::Quota | Obstacle::Quarantine)
 }
 
-/// Aborts a start by replacing it with an empty one.
+/// Aborts the start of a child or a scheduled workflow, by replacing its message with one that has no request.
 ///
 /// The row cannot just be deleted, because an earlier delivery may have succeeded, or may still be in flight. If it
 /// succeeded, the receiver answers the empty start with its stored reply. Otherwise the receiver rejects the empty
@@ -266,7 +267,7 @@ pub(crate) fn start_child_of(draft: &Draft<'_>, run_id: &str, initiated_event_id
 /// Checks that each of the run's unstarted children and pending external signals and cancellations has an outbox row.
 pub(crate) fn check(entity: &Entity, run: &Run) -> Result<(), String> {
     let mut waiting = BTreeSet::new();
-    // After a reset, replies to messages of the previous run may apply to this one.
+    // After a reset, replies to messages of the previous run may apply to the new run, so those messages count too.
     let was_reset = run.head.reset_start_time.is_some();
     for (_, send) in entity
         .sends

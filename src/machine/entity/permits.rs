@@ -1,9 +1,10 @@
-//! Derives permit rows, which count the running attempts and workflows that have a concurrency limit.
+//! Derives *permit* rows. Each counts one running activity attempt, or one running workflow, towards a concurrency
+//! limit. The end of each step calls [`change`] (`entity/draft/diff.rs`).
 //!
 //! # Contract
-//! An attempt has a permit row from its start until it ends or its run closes. A workflow has a permit row from when it
-//! leaves the start queue until it closes. The rows are derived from the state at the end of each step, so a handler
-//! can neither leak a permit nor free it twice.
+//! An attempt that was given a permit has a permit row from its start until it ends or its run closes. A workflow has a
+//! permit row from when it leaves the start queue until it closes. The rows are derived from the state at the end of
+//! each step, so a handler can neither leak a permit nor free it twice.
 
 use alloc::vec::Vec;
 
@@ -16,7 +17,7 @@ use crate::start_queue;
 
 /// Appends the row changes of a step that turned the run `before` into `now`.
 pub(crate) fn change(before: Option<&Run>, now: &Run, rows: &mut Vec<Row>) {
-    // Closing a run does not modify its started activities.
+    // Closing a run does not modify its started activities, so the comparison below would not free their permits.
     if !now.is_running()
         && let Some(before) = before
     {
@@ -57,7 +58,8 @@ pub(crate) fn free_all(run: &Run, rows: &mut Vec<Row>) {
     }
 }
 
-/// Returns the change that writes or deletes the run's own permit.
+/// Returns the change that writes or deletes the run's own permit. No event has the id 0, so that id stands for the
+/// run.
 pub(crate) fn of_run(run: &Run, permit: Option<record::Permit>) -> Row {
     Row::Permit {
         run_id: run.id.clone(),

@@ -2,6 +2,9 @@
 //!
 //! Rows share their contents with the entity, so producing them copies no payloads. This module defines which rows
 //! exist. The shard defines their keys and encodings (`src/engine/shard/rows.rs`).
+//!
+//! The *entity record* is the row that names the entity's current run. A run's *head* is the row with its scalar state.
+//! A *backlog row* is a stored task that waits for a worker.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -26,7 +29,8 @@ use crate::entity::cold::ColdId;
 pub enum Row {
     /// The entity record.
     Entity(Option<record::Entity>),
-    /// A copy of the entity record's dirty marker, in the table from which markers are listed.
+    /// A copy of the entity record's *dirty marker*, which says that a migration must copy the entity from Temporal
+    /// again. This row is in the table from which the markers are listed.
     DirtyMarker(Option<Box<record::DirtyMarker>>),
     /// A schedule's definition.
     Schedule(Option<Arc<record::Schedule>>),
@@ -147,7 +151,7 @@ pub enum Row {
         /// The new value.
         callback: Option<Arc<record::Callback>>,
     },
-    /// A completion callback that is due. The row belongs to the entity.
+    /// A completion callback that is ready for delivery. The row belongs to the entity, so it can outlive the run.
     DueCallback {
         /// The run that the callback was attached to.
         run_id: String,
@@ -160,23 +164,23 @@ pub enum Row {
     CallbackResult {
         /// The run that the callbacks were attached to.
         run_id: String,
-        /// The `result` field of the callbacks.
+        /// The number by which the callbacks refer to this outcome, in their `result` field.
         number: i64,
         /// The new value.
         result: Option<Arc<record::CallbackResult>>,
     },
-    /// A pending outbound call.
+    /// A request that the server must send: a completion callback, or the start or cancellation of a Nexus operation.
     Call {
         /// The call's position in its queue.
         key: CallKey,
         /// Whether the row is written or deleted.
         is_due: bool,
     },
-    /// A batch of history events. Batches are never rewritten.
+    /// An *event batch*: consecutive history events that are stored as one row. It is never rewritten.
     History {
         /// The run that owns the history.
         run_id: String,
-        /// The id of the batch's first event.
+        /// The id of the first event.
         first_event_id: i64,
         /// The events, with consecutive ids.
         events: Vec<HistoryEvent>,
@@ -257,7 +261,8 @@ pub struct TaskKey {
     pub kind: TaskKind,
     /// The name of the task queue.
     pub queue: String,
-    /// The key version; see [`crate::versioning`].
+    /// The deployment version that the task is pinned to, or empty if it follows its queue's routing; see
+    /// [`crate::versioning`] for the special values.
     pub version: String,
     /// The priority level. Level 1 is dispatched first.
     pub priority: u8,

@@ -1,4 +1,5 @@
-//! Copy-on-write containers for an entity's state.
+//! Copy-on-write containers for an entity's state. A step works on a clone of its entity, so these make the clone cheap
+//! and record what the step changes.
 //!
 //! # Contract
 //! A [`Rows`] map has two layers: the *settled* rows, which all clones share, and an overlay of changes. The overlay
@@ -75,8 +76,9 @@ impl<K: Ord + Clone, V: Clone> Rows<K, V> {
             None => self.settled.get(key).cloned(),
         }?;
         self.len -= 1;
-        // Leave a tombstone only for a settled row, because iteration has to skip every tombstone. Each event is added
-        // to the buffer and removed again, so a tombstone per event would make a step take quadratic time.
+        // Leave a tombstone only for a settled row, because iteration has to skip every tombstone. For example, a step
+        // can add many events to a run's event buffer and remove them again, and a tombstone for each would make the
+        // step take quadratic time.
         if self.settled.contains_key(key) {
             self.changed.insert(key.clone(), None);
         } else {

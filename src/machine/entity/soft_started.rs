@@ -11,8 +11,8 @@ use bristlecone_proto::record;
 use super::row::TaskKey;
 use super::{Entity, SoftStart, tasks};
 
-/// The part of a started workflow task that is not stored. Its updates are not included, because the worker's response
-/// repeats them.
+/// The part of a started workflow task that is not stored. The workflow updates that were sent with the task are not
+/// included, because the worker's response repeats them.
 #[derive(Debug)]
 pub struct SoftStartedTask {
     run_id: String,
@@ -31,8 +31,8 @@ impl SoftStartedTask {
         })
     }
 
-    /// Adds the task to an entity that was just loaded, unless its run has changed. Returns the resulting
-    /// [`crate::Step::offers`].
+    /// Adds the task to an entity that was just loaded, unless the run has changed since the task was started. Returns
+    /// the resulting [`crate::Step::offers`].
     pub fn restore(self, entity: &mut Entity) -> Vec<(TaskKey, Option<record::Task>)> {
         let before = entity.clone();
         if let Some(run) = entity

@@ -2,19 +2,20 @@
 //!
 //! # Contract
 //! The *sender*, such as the node that serves a reset request, reads a history from a *source* and sends it in
-//! [`Stage`] inputs. Each chunk is folded into the staged run, whose history and state are stored like any other run's.
-//! But no request can see the staged run: it has no visibility record, task, deadline or call, it is not the current
-//! run, and it is not in [`Entity::runs`](crate::Entity::runs). One later step *publishes* it with
-//! [`Draft::publish_staged`]. Only that step, and [`Stage::reapply`], are specific to resets. An import (`import.rs`)
-//! stages its run in the same way, with inputs of its own.
+//! [`Stage`] inputs. Each input has one *chunk* of events, which is applied to the staged run, whose history and state
+//! are stored like any other run's. But no request can see the staged run: it has no visibility record, task, deadline
+//! or outbound call, it is not the current run, and it is not in [`Entity::runs`](crate::Entity::runs). One later step
+//! *publishes* it with [`Draft::publish_staged`]. Only that step, and [`Stage::reapply`], are specific to resets. An
+//! import (`import.rs`) stages its run in the same way, with inputs of its own.
 //!
-//! An entity stages at most one run. Its record names that run, and says where to continue reading:
+//! An entity stages at most one run. The entity's record names that run, and has a *cursor* that says where to continue
+//! reading the source:
 //!
 //! | event | outcome |
 //! |---|---|
 //! | a chunk is repeated, or two senders race | a chunk has an effect only if it is the next one |
 //! | the sender crashes or times out | any sender with the same source continues at the cursor |
-//! | nobody continues | a wake discards the run after ten minutes |
+//! | nobody continues | the entity's deadline discards the run after ten minutes |
 //! | a sender has a different source | rejected as busy, unless the existing staging has stalled and can be replaced |
 //! | the source run or the namespace is deleted | the same step discards the run |
 
@@ -41,6 +42,7 @@ const STALLED_NANOS: i64 = 10_000 * NANOS_PER_MS;
 
 /// Handles `Stage`. Idempotent.
 pub(crate) fn stage(mut draft: Draft<'_>, input: &Stage) -> Step {
+    // A sender that has no run id yet asks to begin staging, or to learn where to continue.
     if input.run_id.is_empty() {
         return begin(draft, input);
     }

@@ -1,7 +1,7 @@
 //! Derives task queue backlog rows from the state of a run and its pending activities.
 //!
-//! A backlog row is a stored task that waits for a worker. At the end of a step, the draft derives these rows from both
-//! the old and the new state, and writes the difference. So the backlog always matches the state.
+//! A backlog row is a stored task that waits for a worker. At the end of a step, `entity/draft/diff.rs` derives these
+//! rows from both the old and the new state, and writes the difference. So the backlog always matches the state.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -35,6 +35,7 @@ pub fn of_workflow(workflow_id: &str, run: &Run) -> Option<Offer> {
         .filter(|task| task.started_event_id == 0)?;
 
     let (mut key, task) = of_task(workflow_id, run, task);
+    // A run that waits for a workflow limit has its task in the start queue instead of its own queue.
     if let Some(lane) = start_queue::lane(run) {
         key.kind = TaskKind::StartQueue;
         key.queue = start_queue::QUEUE.into();
@@ -62,7 +63,8 @@ pub fn of_event(workflow_id: &str, run: &Run, scheduled_event_id: i64) -> Option
     }
 }
 
-/// Returns the offers to cancel (`None`) and to add for the speculative workflow task, which has no backlog row.
+/// Returns the offers to cancel (`None`) and to add for the speculative workflow task, which exists only in memory and
+/// so has no backlog row.
 pub fn speculative_change(before: &Entity, now: &Entity) -> Vec<(TaskKey, Option<record::Task>)> {
     let of = |entity: &Entity| {
         let mut runs = entity.runs.values();
@@ -112,8 +114,8 @@ fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
     (key, value)
 }
 
-/// Returns the activity's backlog row, if an attempt is ready for dispatch and not blocked by a workflow pause, a
-/// version transition or a workflow limit.
+/// Returns the activity's backlog row, if an attempt is ready for dispatch and not blocked by a workflow pause, the
+/// run's move to another deployment version, or a workflow limit.
 pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) -> Option<Offer> {
     if !activity.offered || run.holds_back(activity) || run.is_changing_version() || run.waits_for_limit() {
         return None;
@@ -121,6 +123,7 @@ pub fn of_activity(workflow_id: &str, run: &Run, activity: &record::Activity) ->
 
     let priority = merge(run.head.priority.as_ref(), activity.priority.as_ref());
     let scheduled_time = in_real_time(run, activity.scheduled_time);
+    // 0 means that the activity has no number of levels of its own; see `activity_levels`.
     let levels = if activity.priority_levels == 0 {
         run.head.priority_levels
     } else {
@@ -227,8 +230,9 @@ fn level(levels: u32, priority: Option<&Priority>) -> u8 {
     }
 }
 
-/// Converts a task's scheduled time from the run's virtual time to real time, because a queue orders the tasks of many
-/// runs by age. A run skips time only while it has no backlog row, so the key of an existing row can be computed again.
+/// Converts a task's scheduled time from the run's own clock, which may have skipped time, to real time, because a
+/// queue orders the tasks of many runs by age. A run skips time only while it has no backlog row, so the key of an
+/// existing row can be computed again.
 fn in_real_time(run: &Run, scheduled: Option<Timestamp>) -> Option<Timestamp> {
     scheduled.map(|time| timestamp(run.real_time(nanos(&time)).0))
 }

@@ -1,8 +1,9 @@
 //! Computes how a step changes its namespace's usage counters (stored bytes and open runs), on which quotas are based.
 //!
 //! # Contract
-//! Each run and schedule records in its head what it has added to the counters, and its deletion subtracts that. A run
-//! or schedule that was written before the counters existed has added nothing, and is counted when it next changes.
+//! Each run and schedule records in its head what it has added to the counters, and its deletion subtracts that amount.
+//! A run or schedule that was written before the counters existed has added nothing, and is counted when it next
+//! changes.
 
 use core::ops::{Add, AddAssign, Sub};
 
@@ -12,11 +13,13 @@ use bristlecone_proto::{Message, record};
 use crate::Row;
 use crate::entity::{Entity, Schedule};
 
-/// Sizes are rounded up to this. It covers the index rows, and spares most steps a write to the counter.
+/// The sizes of runs and schedules are rounded up to a multiple of this. The rounding allows for their index rows, and
+/// lets most steps leave the counter unchanged.
 const UNIT_BYTES: u64 = 4 << 10;
+/// The most that is counted for each due callback, including its result.
 const CALLBACK_BYTES_MAX: i64 = 4 << 20;
 
-/// What a namespace, or a part of it, uses. As a change, it may be negative.
+/// What a namespace, or a part of it, uses. The amounts may be negative if the value describes a change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     /// The size of histories and state on one replica, before compression.
@@ -96,9 +99,11 @@ pub(crate) fn schedule_bytes(schedule: &Schedule) -> i64 {
     rounded((schedule.definition.encoded_len() + schedule.head.encoded_len() + schedule.result.encoded_len()) as u64)
 }
 
-/// Returns the bytes to count for an entity's due callbacks, which outlive their runs, after storing `results`.
+/// Returns the bytes to count for an entity's due callbacks (those that wait for delivery, and may outlive their runs)
+/// after storing `results`.
 ///
-/// The size of a stored result is unknown, so the count only grows, up to the most that the callbacks could hold.
+/// A stored result is never loaded, so its size cannot be subtracted when it is deleted. The count therefore only has
+/// sizes added to it, and is capped at `CALLBACK_BYTES_MAX` for each remaining callback.
 pub(crate) fn callback_bytes(entity: &Entity, results: &[Row]) -> i64 {
     let due = &entity.due_callbacks;
     let callbacks = due

@@ -1,4 +1,5 @@
-//! Derives a run's visibility record from its state. List and count queries search and return these records.
+//! Derives a run's visibility record from its state. List and count queries search and return these records. The end of
+//! each step calls [`of`] for the runs that have changed (`entity/draft/diff.rs`).
 
 use alloc::string::String;
 
@@ -44,7 +45,7 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
         execution_time: Some(timestamp(run.start_time.saturating_add(backoff))),
         close_time: run.head.close_time,
         close_time_offset: if closed { run.time_offset() } else { 0 },
-        // Set only for closed runs. Otherwise every event would rewrite the record.
+        // These three are set only for closed runs. Otherwise every event would rewrite the record.
         history_length: if closed { run.head.next_event_id - 1 } else { 0 },
         history_size: if closed { run.head.history_size } else { 0 },
         transitions: if closed { run.head.transitions } else { 0 },

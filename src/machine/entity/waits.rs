@@ -1,4 +1,5 @@
-//! Summarizes what an entity is waiting for, so that a test server knows when it may skip time.
+//! Summarizes what an entity is waiting for. The shard of a test server reports this to its clock
+//! (`src/engine/shard/test_clock.rs`), which uses it to decide when it may skip time.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -18,7 +19,8 @@ pub struct Waits {
     pub attempts: usize,
     /// The number of tasks that wait for a worker, by the kind and name of their task queue.
     pub queued: BTreeMap<(TaskKind, String), usize>,
-    /// The next timer, timeout or attempt of a call, in the shard's time. It is in the past while a call is in flight.
+    /// The time of the next timer, timeout, or attempt to deliver a callback or a Nexus request, in the shard's time.
+    /// It is in the past while such an attempt is in flight.
     pub deadline: Option<UnixNanos>,
 }
 

@@ -1,10 +1,13 @@
 //! Handles the `Wake` input, which the shard sends at an entity's deadline: fires the timers and timeouts that are due.
 //!
+//! A *wake* is the step that handles this input.
+//!
 //! # Contract
 //! Due items are handled in time order, each as if it were the only one. Ties are handled in this order: timers,
 //! activities, Nexus operations, workflow task, first workflow task, run timeout. If any item is visible to the
-//! workflow, one workflow task is scheduled at the end. A wake that finds nothing due corrects the deadline row. One
-//! step handles at most [`DUE_PER_STEP_MAX`] items, and the deadline stays due if more remain.
+//! workflow, one workflow task is scheduled at the end. A wake that finds nothing due corrects the entity's deadline
+//! row, whose time is allowed to be too early. One step handles at most [`DUE_PER_STEP_MAX`] items, and the deadline
+//! stays due if more remain.
 
 use bristlecone_proto::record::PostponedTimeouts;
 use bristlecone_proto::reply;
@@ -37,7 +40,8 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
         draft.discard_staging();
     }
     let postponed = postponement(&draft);
-    // This is corrected below if the step leaves due items.
+    // Assume that this step handles everything that is due. The old value is restored below if the step leaves due
+    // items.
     let handled_through = draft.ctx().now.0;
     store_postponement(
         &mut draft,
@@ -96,7 +100,8 @@ pub(crate) fn wake(mut draft: Draft<'_>) -> Step {
     draft.finish(reply::done())
 }
 
-/// Returns the state from which a wake continues during the grace period after a hold, and `None` at other times.
+/// Returns how far earlier wakes have got during the grace period after a hold, in which no timeout fires
+/// (`entity/deadline.rs`). Returns `None` outside of such a period.
 fn postponement(draft: &Draft<'_>) -> Option<PostponedTimeouts> {
     let until = draft.ctx().timeouts_postponed_until()?.0;
     Some(PostponedTimeouts {

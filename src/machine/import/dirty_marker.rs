@@ -1,16 +1,18 @@
 //! Dirty markers, which record that an entity must be copied from a migration's source.
 //!
-//! During a migration, Temporal (the *source*) keeps running the workflows, while a background job (the *copier*)
-//! imports them into this cluster. The markers tell the copier which copies are out of date.
+//! During a migration, Temporal (the *source*) keeps running the workflows, while the copier imports them into this
+//! cluster. The markers tell the copier which copies are out of date.
 //!
 //! # Contract
 //! A marker is added after each change at the source, for example by the proxy that forwarded a client's call. The
 //! copier reads the marker's counter, reads the source, imports what it has read, and asks to clear the marker with
-//! that counter. The marker stays if its counter has changed since, or if the copy is unsettled (see `import.rs`). So
-//! if an entity has no marker, its copy includes every change that was ever reported.
+//! that counter. The marker stays if its counter has changed since, if the copier could not copy everything (the copy
+//! is *partial*), or if the copy is unsettled (see `import.rs`). So if an entity has no marker, its copy includes every
+//! change that was ever reported.
 //!
-//! Adding a marker never fails, because a client's call depends on it. If a marker lists too many runs, it drops the
-//! oldest. The copier then finds those runs by listing the workflow's runs at the source.
+//! A marker also lists the runs that the changes have named, so that the copier copies them too. Adding a marker never
+//! fails, because a client's call depends on it. So if the list is full, the marker drops its oldest runs. The copier
+//! then finds those runs by listing the workflow's runs at the source.
 
 use alloc::string::String;
 
@@ -53,8 +55,9 @@ pub(crate) fn clear(mut draft: Draft<'_>, input: &ClearDirtyMarker) -> Step {
 
     let is_unsettled = draft.entity().current().is_some_and(|run| run.head.is_unsettled);
     let remains = marker.counter != input.counter || is_unsettled || input.is_partial;
-    // Remove the runs that have been copied. If the marker is then no longer full, any dropped runs were older than the
-    // copy, and so have been copied too.
+    // Remove the runs that were named before this copy began. A marker drops its oldest runs first. So if this frees
+    // room in a full marker, every dropped run was also named before the copy began, and has been copied unless the
+    // copy is partial.
     marker.runs.retain(|_, named_at| *named_at > input.counter);
     marker.has_dropped_runs &= input.is_partial || marker.runs.len() >= RUNS_MAX;
     name_runs(&mut marker, &input.remaining_run_ids, input.counter);
@@ -63,22 +66,23 @@ pub(crate) fn clear(mut draft: Draft<'_>, input: &ClearDirtyMarker) -> Step {
     draft.finish(answer(remains))
 }
 
-/// Checks that no import with a later view of the source has been applied. `read` is the counter that the sender read.
+/// Checks that no import with a later view of the source has been applied, and then raises the marker's `floor`, which
+/// is the lowest counter that is still accepted, to `counter_read`. That is the counter that the sender read, or 0 if
+/// it read none, in which case nothing is checked or changed.
 ///
 /// # Errors
-/// `ABORTED` if a more recent import may have been applied.
-pub(super) fn admit_import(draft: &mut Draft<'_>, read: u64) -> Result<(), Rejection> {
-    if read == 0 {
+/// `ABORTED` if a more recent import may have been applied, or if the marker has been cleared since it was read.
+pub(super) fn admit_import(draft: &mut Draft<'_>, counter_read: u64) -> Result<(), Rejection> {
+    if counter_read == 0 {
         return Ok(());
     }
     let marker = draft
         .record_mut()
         .dirty_marker
         .as_mut()
-        .filter(|marker| marker.floor <= read);
-    marker
-        .ok_or_else(|| outdated("the import is outdated: the entity has been copied since this import began"))?
-        .floor = read;
+        .filter(|marker| marker.floor <= counter_read)
+        .ok_or_else(|| outdated("the import is outdated: the entity has been copied since this import began"))?;
+    marker.floor = counter_read;
     Ok(())
 }
 

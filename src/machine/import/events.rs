@@ -1,4 +1,8 @@
-//! Validates the events of an imported history.
+//! Validates the events of an imported history. `import.rs` calls it for each event, before the event is *folded*
+//! (applied to the run's state).
+//!
+//! A *copy* is an import that a migration keeps up to date while Temporal still runs the original. Any other import is
+//! a *restore*.
 //!
 //! # Contract
 //! The checks reject only histories that no server could have written. They do not apply this cluster's limits for new
@@ -21,13 +25,14 @@ use crate::entity::Run;
 use crate::workflow::event;
 use crate::{Limits, activity, nexus, validate};
 
-/// The highest task id of an imported event, so that those of later events and runs cannot overflow.
+/// The limit on the `task_id` of an imported event, so that the task ids of later events and runs cannot overflow.
 const TASK_ID_MAX: i64 = i64::MAX / 2;
 
-/// Returns the events from `next_event_id` on, in their batches.
+/// Returns the events from `next_event_id` on, in their event batches.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` if the ids are not consecutive. For a copy, a gap before the first event is `ABORTED`.
+/// `INVALID_ARGUMENT` if the ids are not consecutive. For a copy, a gap before the first event is `ABORTED` instead,
+/// which makes the sender read the source again.
 pub(super) fn new_batches(
     batches: &[History],
     next_event_id: i64,
@@ -70,7 +75,8 @@ pub(super) fn new_batches(
         .collect())
 }
 
-/// Checks that a history's first event starts a run of the entity. Adds the workflow id, which old servers omitted.
+/// Checks that a history's first event starts a run of the entity. Adds the workflow id, which old Temporal servers
+/// omitted.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` if it does not.
@@ -97,15 +103,15 @@ pub(super) fn complete_start(first: &mut HistoryEvent, entity: &EntityId, limits
     ] {
         validate::required(value, name, limits).map_err(invalid)?;
     }
-    validate::internal_queue_access(queue, "").map_err(invalid)?;
+    validate::internal_queue_access(queue, validate::NO_PARENT_QUEUE).map_err(invalid)?;
     if duration_nanos(started.workflow_task_timeout.as_ref()) <= 0 {
         return Err(invalid("it has no workflow task timeout".into()));
     }
     Ok(())
 }
 
-/// Checks the run's next event, and applies the effects that folding leaves out. If `has_all_pending`, whatever the
-/// event continues or ends must be pending.
+/// Checks the run's next event, and applies the effects that folding leaves out. If `has_all_pending`, the activity,
+/// timer or other operation that the event continues or ends must be pending in the run.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` if the event cannot be the next one.

@@ -1,5 +1,8 @@
 //! Gives an imported run the state that its history does not record, such as activity attempts, a retried workflow task
 //! and buffered events. `import.rs` calls this module after it has folded the run's events.
+//!
+//! The *source* is where the imported data comes from. A *copy* is an import that a migration keeps up to date while
+//! Temporal still runs the original. Any other import is a *restore*.
 
 use alloc::format;
 use alloc::string::String;
@@ -24,8 +27,9 @@ use crate::{activity, callback};
 const ATTEMPT_MAX: i32 = i32::MAX / 2;
 const TRANSITIONS_MAX: i64 = i64::MAX / 2;
 
-/// Removes from a copy what its source may since have written to the history: the events of a retried workflow task,
-/// and buffered events. Folding those again is harmless, except for the effects that are undone here.
+/// Prepares an existing copy for a newer import. Removes the retried workflow task and the buffered events, because the
+/// source may since have written their events to the history. Folding a buffered event again is harmless, except for
+/// the effects that are undone here.
 pub(super) fn forget(draft: &mut Draft<'_>, run_id: &str) {
     let mut buffered = Vec::new();
     while let Some(event) = draft.take_buffered(run_id, |_| true) {
@@ -66,7 +70,7 @@ pub(super) fn forget(draft: &mut Draft<'_>, run_id: &str) {
     }
 }
 
-/// Removes the latest callbacks of updates.
+/// Removes the `count` most recently attached callbacks of updates.
 fn detach(run: &mut Run, count: usize) {
     let numbers: Vec<i64> = run.callbacks.iter().map(|(number, _)| *number).collect();
     for number in numbers.iter().rev().take(count) {
@@ -85,7 +89,8 @@ pub(super) fn normalize(draft: &mut Draft<'_>, run_id: &str) -> Result<(), Rejec
     let run = draft.run_mut(run_id);
     let queue = current_queue(run);
     if let Some(task) = &mut run.head.workflow_task {
-        // No worker has a sticky queue here. A task that has events is treated like a first attempt.
+        // No worker has a sticky queue in this cluster, so use the normal queue. A task that has events is treated like
+        // a first attempt, because in this server only a first attempt has events while it is pending.
         task.queue = Some(queue);
         task.schedule_to_start_timeout = None;
         task.attempt = 1;
@@ -98,7 +103,7 @@ pub(super) fn normalize(draft: &mut Draft<'_>, run_id: &str) -> Result<(), Rejec
     }
     run.head.scheduled_by = scheduled_by(run);
     reset::skip_delivered_callbacks(run);
-    // Old servers wrote only the namespace's name.
+    // Old Temporal servers wrote only the namespace's name. Assume that such a child is in this namespace.
     let unnamed = run.children.iter().filter(|(_, child)| child.namespace_id.is_empty());
     for id in unnamed.map(|(id, _)| *id).collect::<Vec<i64>>() {
         if let Some(child) = run.children.get_mut(&id) {
@@ -128,6 +133,7 @@ fn scheduled_by(run: &Run) -> Option<record::ScheduledBy> {
     };
     Some(record::ScheduledBy {
         workflow_id: EntityKind::Schedule.encode(&id),
+        // This cluster's schedule did not start the run, so there is no outbox sequence number to identify the action.
         action: 0,
     })
 }
@@ -167,12 +173,13 @@ pub(super) fn apply(
         callback::import_finished(run, &state.callbacks);
     } else if let Some(task) = state.workflow_task.as_ref().filter(|task| task.attempt > 1) {
         add_retried_task(run, task)?;
-        // Only the first of the failures has an event.
+        // Only the first failure has an event, so take the number of failures from the attempt.
         run.head.workflow_task_problems = run.head.workflow_task_problems.max(task.attempt.min(ATTEMPT_MAX) - 1);
         fold::workflow_task::report_problems(run, limits);
     }
     if run.head.next_workflow_task_attempt > 1 {
-        // The retry of a failed task is always pending, and has no event.
+        // The retry of a failed task is always pending, but has no event from which folding could create it. So
+        // schedule it here.
         draft.schedule_workflow_task(run_id);
     }
     for event in &state.buffered_events {
@@ -293,7 +300,8 @@ fn add_buffered(
         return Err(reply::invalid_argument(format!("a buffered event is invalid: {fault}")));
     }
     if let Link::Closed(_, started_event_id) = event::link(&mut event) {
-        // The source has a placeholder here if the started event is buffered too.
+        // The source has a negative placeholder here if the started event is buffered too. This server uses 0, and
+        // fills in the id when it flushes the buffer.
         *started_event_id = (*started_event_id).max(0);
     }
     draft.add_event(run_id, event);
@@ -301,6 +309,7 @@ fn add_buffered(
 }
 
 fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_copy: bool) -> Result<(), Rejection> {
+    // An id of 0 means that the source has identified the activity only by its activity id.
     let id = if known.scheduled_event_id == 0 {
         run.activity_ids.get(&known.activity_id).copied().unwrap_or(0)
     } else {
@@ -352,7 +361,8 @@ fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_c
         cancel_requested: folded.cancel_requested,
         cancel_requested_event_id: folded.cancel_requested_event_id,
         stamp: folded.stamp,
-        // The shard still counts this permit, so it might not grant another one.
+        // Keep the *permit* (`entity/permits.rs`) of an attempt that is still running. The shard still counts that
+        // permit, so it might not grant another one.
         permit: if is_copy && known.started_time == folded.started_time {
             folded.permit.clone()
         } else {
@@ -363,7 +373,8 @@ fn update_activity(run: &mut Run, known: &record::Activity, now: UnixNanos, is_c
         ..known.clone()
     };
     if updated.original_options.is_none() {
-        // Temporal reads them from the scheduled event.
+        // Temporal stores no original options, and reads them from the scheduled event. So take them from the folded
+        // state, if they differ from the current options.
         let original = folded
             .original_options
             .clone()

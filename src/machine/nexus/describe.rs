@@ -1,5 +1,5 @@
-//! Describes pending Nexus operations for describe responses. The `BLOCKED` state is added later, because the state
-//! machine does not know the circuit breakers.
+//! Describes pending Nexus operations for describe responses. The `BLOCKED` state is added later by the shard
+//! (`calls::mark_blocked`), because the state machine does not know which circuit breakers are open.
 
 use alloc::vec::Vec;
 
@@ -19,7 +19,8 @@ pub(crate) fn all(run: &Run, now: RealTime) -> Vec<PendingNexusOperationInfo> {
         .collect()
 }
 
-/// Describes an operation at its run's time `now`. Its `attempt` is the number of attempts that have finished.
+/// Describes an operation at the time `now` on its run's clock. The result's `attempt` is the number of attempts that
+/// have finished.
 pub(crate) fn pending(operation: &NexusOperation, now: UnixNanos) -> PendingNexusOperationInfo {
     let call = operation.start.clone().unwrap_or_default();
     let next_attempt_schedule_time = calls::backs_off_until(&call, now);

@@ -1,4 +1,6 @@
 //! The limits and settings of Nexus operations.
+//!
+//! A *call* is a request to an operation's handler, either to start the operation or to cancel it.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -6,7 +8,8 @@ use alloc::vec::Vec;
 /// The value of [`NexusLimits::callback_template`] if there is no callback URL.
 const UNSET: &str = "unset";
 
-/// The settings of Nexus operations. Each field names its dynamic config key, without `component.nexusoperations.`.
+/// The settings of Nexus operations. Each field names its dynamic config key, without the prefix
+/// `component.nexusoperations.`. The last three keys do not have that prefix, and are given in full.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NexusLimits {
     /// Maximum length of a service name, in bytes (`limit.service.name.length`).
@@ -17,7 +20,7 @@ pub struct NexusLimits {
     pub token_bytes_max: usize,
     /// Maximum total size of an operation's header, in bytes (`limit.header.size`).
     pub header_bytes_max: usize,
-    /// Header names that an operation must not set, in any case (`disallowedHeaders`).
+    /// Header names that an operation must not set, in upper or lower case (`disallowedHeaders`).
     pub disallowed_headers: Vec<String>,
     /// Maximum schedule-to-close timeout in milliseconds, or 0 for no limit (`limit.scheduleToCloseTimeout`).
     pub schedule_to_close_ms_max: i64,
@@ -35,19 +38,20 @@ pub struct NexusLimits {
     pub system_callbacks: bool,
     /// Whether the result of a cancel call is recorded in the history (`recordCancelRequestCompletionEvents`).
     pub cancel_events: bool,
-    /// Whether handlers are asked for Temporal's failures (`nexusoperation.useNewFailureWireFormat`).
+    /// Whether handlers are asked to report failures in Temporal's format (`nexusoperation.useNewFailureWireFormat`).
     pub rich_failures: bool,
     /// Maximum length of the reason for canceling or terminating a standalone operation, in bytes
     /// (`nexusoperation.limit.reasonLength`).
     pub reason_bytes_max: usize,
-    /// Whether the system endpoint offers its operation (`history.enableSignalWithStartFromWorkflow`).
+    /// Whether workflows may call SignalWithStart through the built-in endpoint
+    /// (`history.enableSignalWithStartFromWorkflow`).
     pub signal_with_start: bool,
 }
 
 /// Fills in the variables of [`NexusLimits::callback_template`] with values that are already escaped for a URL. Returns
 /// `None` if the template is unset.
 pub fn callback_url(template: &str, namespace: &str, namespace_id: &str) -> Option<String> {
-    // Go's templates allow spaces around a variable, and a URL has no others.
+    // Go's templates allow spaces around a variable. A URL has no other spaces, so all of them can be removed.
     let template = (template != UNSET).then(|| template.replace(' ', ""))?;
     Some(
         template

@@ -1,5 +1,8 @@
 //! Applies what Nexus handlers report to an operation: the results of start and cancel calls, and asynchronous
 //! completions.
+//!
+//! A *call* is a request that the server sends to the operation's handler, and repeats until it has an outcome
+//! (`entity/calls.rs`).
 
 use alloc::format;
 use alloc::string::String;
@@ -32,8 +35,8 @@ use crate::{Step, validate};
 /// without cutting off an ordinary stack trace.
 const ATTEMPT_FAILURE_BYTES_MAX: usize = 64 << 10;
 
-/// Applies the result of an attempt. Ignores it if the call has moved on, for example because of a timeout, a
-/// completion or a duplicate attempt by another leader.
+/// Applies the result of an attempt. Ignores it if the call no longer waits for that attempt, for example because of a
+/// timeout, a completion or a duplicate attempt by another leader.
 pub(crate) fn call_result(mut draft: Draft<'_>, input: &NexusCallResult) -> Step {
     let Some(result) = &input.result else {
         return draft.reject(reply::not_understood("result of the Nexus call"));
@@ -87,6 +90,7 @@ pub(crate) fn complete(mut draft: Draft<'_>, input: &CompleteNexusOperation) -> 
         return draft.reject(reply::invalid_argument("invalid completion outcome"));
     };
     draft.begin_transition(&run_id);
+    // The completion has arrived before the result of the start call, so record the start first.
     if operation.started_time.is_none() {
         let event = event::new(draft.now(), started(&operation, &input.operation_token));
         let event_time = input.start_time.or(event.event_time);
@@ -106,7 +110,8 @@ pub(crate) fn complete(mut draft: Draft<'_>, input: &CompleteNexusOperation) -> 
     draft.finish(reply::done())
 }
 
-/// Applies the limits of a request's links to a handler's. Links are informational, so excess ones fail nothing.
+/// Returns those of a handler's links that are within the limits for a request's links. Links are only informational,
+/// so the others are dropped without an error.
 fn kept_links(links: &[Link], limits: &Limits) -> Vec<Link> {
     links
         .iter()
@@ -220,7 +225,7 @@ fn end_cancel_call(mut draft: Draft<'_>, run_id: &str, operation: &NexusOperatio
             })
         }
     };
-    // Old SDKs do not know these two events.
+    // Old SDKs do not know these two event types, so mark the event as one that they may skip.
     draft.add_ignorable(run_id, attributes);
     draft.schedule_workflow_task(run_id);
     draft.finish(reply::done())
@@ -230,7 +235,7 @@ fn timeout_type(number: i32) -> TimeoutType {
     TimeoutType::try_from(number).unwrap_or_default()
 }
 
-/// Returns the failure of a cancel call that there was no time for.
+/// Returns the failure of a cancel call that was not attempted, because the operation was about to time out.
 fn out_of_time(timeout_type: TimeoutType) -> Failure {
     let name = camel(timeout_type.as_str_name().trim_start_matches("TIMEOUT_TYPE_"));
     call_error(

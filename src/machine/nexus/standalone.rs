@@ -49,11 +49,11 @@ pub(crate) use outcome::record_event;
 
 /// The `TemporalNamespaceDivision` value of standalone operations in the visibility index.
 pub const DIVISION: &str = "nexusoperation.operation";
-/// The search attribute that holds an operation's endpoint. Its name is stored as the workflow type.
+/// The search attribute that holds an operation's endpoint. The operation's own name is stored as the workflow type.
 pub const ENDPOINT_ATTRIBUTE: &str = "TemporalNexusEndpoint";
 /// The search attribute that holds an operation's service.
 pub const SERVICE_ATTRIBUTE: &str = "TemporalNexusService";
-/// The search attribute that holds the request id of an operation's calls.
+/// The search attribute that holds the request id that is sent to an operation's handler.
 pub const REQUEST_ID_ATTRIBUTE: &str = "TemporalNexusRequestId";
 /// The reason for terminating an open operation that is deleted.
 pub const DELETE_REASON: &str = "Delete nexus operation execution";

@@ -1,5 +1,5 @@
-//! The built-in endpoint `__temporal_system`, through which a workflow calls SignalWithStartWorkflowExecution in its
-//! own namespace.
+//! The built-in Nexus endpoint `__temporal_system`, through which a workflow calls SignalWithStartWorkflowExecution in
+//! its own namespace.
 //!
 //! # Contract
 //! The input is validated when the operation is scheduled. The operation is then called like any other, but its handler
@@ -78,8 +78,9 @@ pub(crate) fn check(draft: &Draft<'_>, command: &ScheduleNexusOperationCommandAt
     signal_with_start::checked(draft, &request).map(drop)
 }
 
-/// Makes the checks that the target workflow does not make. The handler repeats them, because the operation may come
-/// from an imported history.
+/// Checks that the operation is enabled and does not use the internal task queue, which the target workflow does not
+/// check. The server's handler for the endpoint repeats these checks, because the operation may come from an imported
+/// history.
 ///
 /// # Errors
 /// `UNIMPLEMENTED` if the operation is disabled, and `INVALID_ARGUMENT` if the request names the internal task queue.
@@ -91,10 +92,11 @@ pub fn check_allowed(request: &Request, limits: &Limits) -> Result<(), Rejection
         ));
     }
     let queue = request.task_queue.as_ref().map_or("", |queue| &queue.name);
-    validate::internal_queue_access(queue, "").map_err(reply::invalid_argument)
+    validate::internal_queue_access(queue, validate::NO_PARENT_QUEUE).map_err(reply::invalid_argument)
 }
 
-/// Checks the fields that the server fills in when it makes the call.
+/// Checks that the workflow has left unset the fields that the server fills in. The namespace may be set to the
+/// workflow's own.
 fn check_reserved_fields(request: &Request, namespace: &str) -> Result<(), String> {
     if !request.namespace.is_empty() && request.namespace != namespace {
         let given = &request.namespace;

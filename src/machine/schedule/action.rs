@@ -1,5 +1,9 @@
 //! The messages between a schedule and the workflows that it starts.
 //!
+//! An *action* is one start of the schedule's workflow. It is *manual* if a trigger or a backfill requested it, and
+//! *automatic* if it comes from the spec. An *overlapping* action starts regardless of running workflows (the policy
+//! `ALLOW_ALL`). A start is *blocked* if a quota or a quarantine keeps it from being delivered.
+//!
 //! # Contract
 //! | Case | Behaviour |
 //! |---|---|
@@ -41,7 +45,7 @@ use crate::{Step, payload};
 
 /// The number of actions that a schedule remembers.
 pub(super) const RECENT_ACTIONS: usize = 10;
-/// A result or failure is passed to the next run only if it is at least this far below the blob size limit.
+/// A result or failure is passed to the next run only if it is at least this many bytes below the blob size limit.
 const OVERHEAD_BYTES: usize = 1_024;
 /// How much of the message of a rejected start is kept.
 pub(super) const REJECTION_CHARS_MAX: usize = 200;
@@ -129,7 +133,8 @@ pub(super) fn send_start(
         request: Some(request),
     };
     send(draft, &workflow_id, input::Kind::ScheduledStart(message.into()));
-    // An action may outlast its window while it waits for an earlier run. It then gets a new one, like a manual action.
+    // An action's catchup window may have ended while the action waited in the buffer for an earlier run. The window
+    // then starts again now, as it does for a manual action.
     let now = draft.now();
     let due = start.actual_time.as_ref().map_or(0, nanos);
     let has_new_window = start.manual || (!overlapping && now.saturating_sub(due) > catchup_window(&schedule));
@@ -224,6 +229,7 @@ fn send(draft: &mut Draft<'_>, workflow_id: &str, kind: input::Kind) {
         encoded_id: workflow_id.to_string(),
         ..draft.id().clone()
     };
+    // A schedule has no runs, so the sending run's id is empty.
     draft.send("", target, kind);
 }
 
@@ -269,7 +275,8 @@ pub(crate) fn start(mut draft: Draft<'_>, input: &ScheduledStart) -> Step {
     let (Some(schedule), Some(request)) = (&input.schedule, &input.request) else {
         return draft.reject(reply::invalid_argument("Request is nil."));
     };
-    // The schedule's time skipping settings are valid, even if the namespace allows none in a client's start.
+    // The schedule's time skipping settings are valid, even if the namespace allows none in a client's start. So leave
+    // them out of the validation.
     let mut request = request.clone();
     let time_skipping_config = request.time_skipping_config.take();
     let request = match workflow_start::checked(&draft, &request, WorkflowIdConflictPolicy::Fail) {
@@ -354,7 +361,7 @@ pub(crate) fn watch(draft: Draft<'_>, input: &ScheduledWatch) -> Step {
     if open.is_some_and(|run| run.started.first_execution_run_id == input.first_run_id) {
         return draft.unchanged(reply::done());
     }
-    // The close message may still be in the outbox.
+    // The close message may still be in the outbox. If so, reply with it, so that the schedule learns the outcome.
     let pending_close = draft
         .entity()
         .sends
@@ -525,7 +532,8 @@ fn record_close(draft: &mut Draft<'_>, message: &ScheduledClosed) {
         _ => {}
     }
     let running = head.running.iter().position(|run| run.first_run_id == execution.run_id);
-    // A workflow can respond to a cancellation by completing.
+    // Count the run as replaced if the overlap policy has tried to end it, whatever its status is: a workflow can
+    // respond to a cancellation by completing.
     if running
         .and_then(|at| head.running.get(at))
         .is_some_and(|run| run.terminate_sent || run.cancel_sent)

@@ -1,4 +1,11 @@
-//! Advances a schedule: buffers due and backfilled actions, starts buffered actions, and sets the next deadline.
+//! Advances a schedule: buffers due and backfilled actions, starts buffered actions, and sets the next deadline. The
+//! schedule's handlers call [`run`] after each change.
+//!
+//! An *action* is one start of the schedule's workflow. It is *manual* if a trigger or a backfill requested it, and
+//! *automatic* if it comes from the spec. The *buffer* holds the actions that are due but have not started. A start is
+//! *in flight* until the workflow's entity has replied. A *probe* is the unit in which a search for a schedule's times
+//! counts its work (`schedule/spec.rs`). The *cutover delay* says how an imported schedule runs the times that it
+//! missed during a migration's cutover.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -74,7 +81,8 @@ pub(super) fn run(draft: &mut Draft<'_>) {
 }
 
 /// Processes due actions under the current definition. Call this before changing the schedule. After a failover, a
-/// pause request can arrive before the overdue wake, and would otherwise drop the actions that were already due.
+/// pause request can arrive before the schedule's overdue deadline is handled, and would otherwise drop the actions
+/// that were already due.
 pub(super) fn catch_up(draft: &mut Draft<'_>) {
     let mut probes = STEP_PROBES;
     buffer_due_times(draft, &mut probes);
@@ -136,8 +144,9 @@ fn buffer_due_times(draft: &mut Draft<'_>, probes: &mut usize) -> bool {
     is_caught_up
 }
 
-/// Returns whether the latest workflow has started so late that it has had clearly less time than the spec gives it
-/// before the next time, `due`. If it has had that time, the two would overlap without a cutover too.
+/// Returns whether the schedule is still catching up after a cutover: its latest workflow started so late that it has
+/// had less than 90% of the spec's interval before the next time, `due`. If the workflow has had that much time, it
+/// would overlap with the next one even without a cutover.
 fn is_catching_up(draft: &Draft<'_>, due: UnixNanos) -> bool {
     let Some(head) = draft.entity().schedule.as_ref().map(|schedule| &schedule.head) else {
         return false;
@@ -153,7 +162,8 @@ fn is_catching_up(draft: &Draft<'_>, due: UnixNanos) -> bool {
         .iter()
         .filter_map(|start| start.schedule_time.as_ref())
         .any(|time| {
-            // A start that stays blocked must not make the buffer grow.
+            // Ignore a start that has been blocked for longer than a cutover can take. It would otherwise make the
+            // buffer grow without end.
             due.saturating_sub(nanos(time)) <= MOVE_DELAY_MAX
         });
     is_starting || due.saturating_sub(started) < interval - interval / 10
@@ -234,6 +244,7 @@ fn buffer_backfills(draft: &mut Draft<'_>, probes: &mut usize) {
         .schedules
         .buffer_max
         .saturating_sub(schedule.head.buffered.len());
+    // Use at most half of the free space, which leaves room for automatic actions.
     let mut left = BACKFILL_TIMES_MAX.min(room.div_ceil(2));
     while left > 0
         && *probes > 0
@@ -307,7 +318,7 @@ fn drain_buffer(draft: &mut Draft<'_>) -> bool {
         } else {
             overlap::plan(&head.buffered, is_running, default)
         };
-        // An action that could not start must not end the run that it would replace.
+        // An action that will not be allowed to start must not cancel or terminate the run that it would replace.
         let can_replace = |policy: ScheduleOverlapPolicy| {
             let mut startable = plan.kept.iter().filter(|start| start.manual || takes_actions(schedule));
             !draft.ctx().namespace.is_deprecated && startable.any(|start| overlap::policy(start, default) == policy)
@@ -338,6 +349,7 @@ fn drain_buffer(draft: &mut Draft<'_>) -> bool {
         } else if cancels {
             action::send_cancel(draft);
         }
+        // An action that was dropped may have held back later ones, so plan again in that case.
         if !dropped {
             return false;
         }
@@ -428,7 +440,8 @@ fn set_deadline(draft: &mut Draft<'_>, caught_up: bool, is_deferred: bool, probe
     let period = draft.ctx().limits.schedules.idle_ms.saturating_mul(NANOS_PER_MS);
     let Some(schedule) = draft.schedule_mut() else { return };
     let head = &mut *schedule.head;
-    // A spec that no longer compiles has no next time, but its owner can still repair it.
+    // A spec that no longer compiles has no next time, but its owner can still repair it. So the schedule does not
+    // count as idle.
     let is_idle = next.is_none() && schedule.spec.is_ok() && time_skipping::is_idle(head) && head.overlapping_runs == 0;
     let announced = head
         .idle_since
@@ -449,7 +462,8 @@ fn set_deadline(draft: &mut Draft<'_>, caught_up: bool, is_deferred: bool, probe
     head.wake = next.map(timestamp).or(idle_close_time);
 }
 
-/// Backfills stop at half the buffer, which leaves space for regular actions.
+/// Returns the buffer length at which backfills stop. It is half of the limit, which leaves space for automatic
+/// actions.
 fn backfill_buffer_max(draft: &Draft<'_>) -> usize {
     draft.ctx().limits.schedules.buffer_max.div_ceil(2)
 }

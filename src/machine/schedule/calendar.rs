@@ -1,5 +1,7 @@
 //! Matches civil times (local dates and wall-clock times) against one calendar of a schedule spec, independently of the
-//! time zone.
+//! time zone. `spec.rs` calls it, and converts between civil times and instants.
+//!
+//! A *probe* is the unit in which a search counts its work.
 
 use bristlecone_proto::temporal::api::schedule::v1::{Range, StructuredCalendarSpec};
 use jiff::civil::{Date, DateTime};
@@ -54,6 +56,7 @@ impl Calendar {
 
     /// Returns `false` if the calendar can never match, because a field is empty or none of its dates exists.
     pub fn can_match(&self) -> bool {
+        // The mask has the bits up to the month's last day.
         let days = |(month, days): (i8, u32)| has(self.month, month) && self.day & ((2 << days) - 1) != 0;
         let has_valid_date = (1..).zip(MONTHS).any(days);
         has_valid_date && ![self.times.hour, self.times.minute, self.times.second, self.weekday].contains(&0)
@@ -175,7 +178,8 @@ fn years(ranges: &[Range]) -> u128 {
     })
 }
 
-/// Returns the values of `range` that lie in `min..=max`. Exclusion calendars are not validated, so they may exceed it.
+/// Returns the values of `range` that lie in `min..=max`. Exclusion calendars are not validated, so their ranges may
+/// exceed those bounds.
 fn values(range: &Range, min: i32, max: i32) -> impl Iterator<Item = i32> + use<> {
     let end = range.end.max(range.start).min(max);
     let start = range.start.max(0);

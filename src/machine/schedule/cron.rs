@@ -1,5 +1,6 @@
 //! Cron schedules of workflows. Supports five fields (minute, hour, day of month, month, day of week), shorthands such
-//! as `@hourly`, `@every <duration>`, and the prefixes `CRON_TZ=` and `TZ=`.
+//! as `@hourly`, `@every <duration>`, and the prefixes `CRON_TZ=` and `TZ=`. This is the `cron_schedule` option of a
+//! workflow. The cron strings of a schedule's spec are parsed by `parse.rs`.
 //!
 //! # Contract
 //! Evaluation is pure, because the time zone database is compiled in.
@@ -39,7 +40,8 @@ struct Fields {
     day: u64,
     month: u64,
     weekday: u64,
-    /// Whether at least one day field is `*` or `?`.
+    /// Whether at least one day field contains `*` or `?` without a step above 1. A date must then match both day
+    /// fields, and otherwise either of them.
     any_day_star: bool,
 }
 
@@ -280,7 +282,8 @@ const WEEKDAYS: [(&str, u32); 7] = [
     ("sat", 6),
 ];
 
-/// Parses a comma-separated list of ranges. Returns its bit set, and whether it contains a wildcard.
+/// Parses a comma-separated list of ranges. Returns its bit set, and whether it contains `*` or `?` without a step
+/// above 1.
 fn field(text: &str, min: u32, max: u32, names: &[(&str, u32)]) -> Option<(u64, bool)> {
     let mut bits = 0;
     let mut star = false;

@@ -1,4 +1,7 @@
 //! Builds a schedule's `DescribeSchedule` response and its visibility record.
+//!
+//! An *action* is one start of the schedule's workflow. A *probe* is the unit in which a search for a schedule's times
+//! counts its work (`schedule/spec.rs`).
 
 use alloc::string::ToString;
 use alloc::vec::Vec;
@@ -33,7 +36,7 @@ pub const LIST_INFO: &str = "ScheduleInfo";
 /// The workflow type in a schedule's visibility record.
 pub const WORKFLOW_TYPE: &str = "temporal-sys-scheduler-workflow";
 /// The `Datetime` search attribute with the time of the next action. Queries omit the prefix `Temporal` from this name
-/// and the next three. It keeps them apart from custom attributes.
+/// and from the next three. The stored names have the prefix so that they cannot collide with custom attributes.
 pub const NEXT_ACTION_TIME: &str = "TemporalScheduleNextActionTime";
 /// The `Datetime` search attribute with the time at which an idle schedule will be removed.
 pub const IDLE_CLOSE_TIME: &str = "TemporalScheduleIdleCloseTime";
@@ -51,7 +54,7 @@ const LISTED_ACTIONS: usize = 5;
 const LISTED_SPECS: usize = 10;
 /// Search budget for the future times in a visibility record. Every step that changes a schedule runs two searches.
 const LISTED_PROBES: usize = 10_000;
-/// Search budget for refreshing those times. One page of a list can need a thousand such searches.
+/// Search budget for [`refresh_listed_times`]. One page of a list can need a thousand such searches.
 const REFRESH_PROBES: usize = 1_000;
 
 /// The result of a search for a schedule's next action times.
@@ -72,7 +75,8 @@ pub(crate) fn describe(draft: Draft<'_>) -> Step {
     let head = &schedule.head;
     let mut spec = definition.spec.clone().unwrap_or_default();
     complete_ranges(&mut spec);
-    // A paused schedule does not advance `processed` on its own, so skip the times that have passed.
+    // `processed` is the latest time that the schedule has handled, and the search starts there unless `after` is
+    // later. A paused schedule does not advance `processed` on its own, so skip the times that have passed.
     let after = if advance::takes_actions(schedule) {
         0
     } else {
@@ -115,6 +119,7 @@ pub(crate) fn describe(draft: Draft<'_>) -> Step {
         search_attributes: definition.search_attributes.clone(),
         conflict_token: conflict_token(head.conflict_token),
     };
+    // The frontend asks again for a while if the schedule is waiting for replies that will change this description.
     let unsettled = waiting::in_flight(&draft).any(|(_, state)| state != State::Blocked)
         || head.running.iter().any(|run| run.asked);
     let description = ScheduleDescription {
@@ -171,7 +176,8 @@ pub(crate) fn visibility_record_charged(draft: &Draft<'_>, schedule: &Schedule) 
 }
 
 /// Replaces the past action times in a paused schedule's list entry, which is not rewritten as time passes. If the
-/// entry has only a part of the spec ([`PARTIAL_SPEC`]), they are just removed.
+/// entry has only a part of the spec ([`PARTIAL_SPEC`]), new times cannot be computed, and the past times are just
+/// removed.
 pub fn refresh_listed_times(
     info: &mut ScheduleListInfo,
     (namespace_id, schedule_id): (&str, &str),

@@ -1,9 +1,14 @@
-//! Imports a schedule so that it continues where its source stopped.
+//! Imports a schedule so that it continues where its source stopped. The *source* is where the schedule comes from, and
+//! `import.rs` at the top of this crate calls this module.
+//!
+//! A *copy* is an import that a migration keeps up to date while Temporal still runs the original. Any other import is
+//! a *restore*. A *probe* is the unit in which a search for a schedule's times counts its work (`schedule/spec.rs`).
 //!
 //! # Contract
-//! The import itself starts no workflow. It sets a deadline that is already due, and the first wake then catches up on
-//! the scheduled times after `processed`, as it would after an outage. An action that falls due during a migration's
-//! cutover runs late, but exactly once, even if its catchup window has ended.
+//! The import itself starts no workflow. It sets a deadline that is already due, and at that deadline the schedule
+//! catches up on the scheduled times after `processed` (the latest time that the source has handled), as it would after
+//! an outage. An action that falls due during a migration's cutover runs late, but exactly once, even if its catchup
+//! window has ended.
 
 use alloc::format;
 use alloc::sync::Arc;
@@ -32,7 +37,8 @@ const COUNT_MAX: i64 = i64::MAX / 2;
 /// Creates the schedule, or replaces its earlier copy.
 ///
 /// # Errors
-/// `ALREADY_EXISTS` if a restore finds a schedule, and `INVALID_ARGUMENT` if this one could not be created here.
+/// `ALREADY_EXISTS` if a restore finds an existing schedule, and `INVALID_ARGUMENT` if this cluster would not allow the
+/// imported schedule to be created.
 pub(crate) fn import(draft: &mut Draft<'_>, input: &Import, imported: &ImportSchedule) -> Result<(), Rejection> {
     let request_id = format!("import-{:016x}", input.id);
     let existing = draft
@@ -61,7 +67,7 @@ pub(crate) fn import(draft: &mut Draft<'_>, input: &Import, imported: &ImportSch
     };
     let mut schedule = new_schedule(draft, &request)?;
     if let Some(existing) = existing {
-        // The visibility record is stored under this id.
+        // The visibility record is stored under the run id, so a new copy keeps the id of the earlier one.
         Arc::make_mut(&mut schedule.definition)
             .run_id
             .clone_from(&existing.run_id);
@@ -89,7 +95,8 @@ pub(crate) fn import(draft: &mut Draft<'_>, input: &Import, imported: &ImportSch
         state: schedule.head.state.clone(),
         is_paused_by_failure,
         processed: Some(timestamp(processed)),
-        // The source's clock may be ahead. A deadline row needs a positive time.
+        // The deadline must be due now, even if the source's clock is ahead of ours. It must also be positive, because
+        // a time of 0 means that there is no deadline row.
         wake: Some(timestamp(processed.min(draft.now()).max(1))),
         create_time: info.create_time.or(schedule.head.create_time),
         update_time: info.update_time,
@@ -102,7 +109,8 @@ pub(crate) fn import(draft: &mut Draft<'_>, input: &Import, imported: &ImportSch
         buffered: imported.buffered.clone(),
         backfills: imported.backfills.clone(),
         cutover_delay: imported.cutover_delay,
-        // A workflow may have closed without its source's schedule having noticed.
+        // A workflow may have closed without its source's schedule having noticed, so ask each running workflow whether
+        // it is still open.
         ask_running: true,
         ..record::ScheduleHead::default()
     };
@@ -158,7 +166,8 @@ fn processed(draft: &Draft<'_>, schedule: &Schedule, imported: &ImportSchedule, 
         next.is_some_and(|next| next.actual == *at)
     };
     let recent = info.recent_actions.iter().rev().take(RECENT_ACTIONS);
-    // A backfill can run times of the future.
+    // A backfill can start a workflow for a time in the future. The earlier times have not been handled, so
+    // ignore such an action.
     let started = recent.filter_map(|action| {
         let due = nanos(action.schedule_time.as_ref()?);
         let actual = nanos(action.actual_time.as_ref()?);

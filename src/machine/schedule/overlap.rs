@@ -1,4 +1,5 @@
-//! Applies overlap policies to decide which buffered actions may start.
+//! Applies overlap policies to decide which buffered actions may start. An *action* is one start of a schedule's
+//! workflow, and is *buffered* from when it is due until it starts. `advance.rs` carries out the resulting [`Plan`].
 
 use alloc::vec::Vec;
 
@@ -23,8 +24,8 @@ pub(super) struct Plan {
     pub terminate: bool,
 }
 
-/// Returns the most workflows that a schedule may start for automatic actions that are all due together, as in a
-/// backfill. `info` gives its running workflows and buffered actions.
+/// Returns the most workflows that a schedule may start for automatic actions (those from its spec) that are all due
+/// together, as in a backfill. `info` gives its running workflows and buffered actions.
 ///
 /// The result is 0 while the schedule is paused, and `usize::MAX` if it has no limit on its actions. Otherwise it is
 /// the lower of the remaining actions and the number that the overlap policy starts.

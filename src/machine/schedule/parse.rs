@@ -1,4 +1,5 @@
-//! Validates a schedule spec and converts its text calendars and cron strings to ranges and intervals.
+//! Validates a schedule spec and converts its text calendars and cron strings to ranges and intervals. The result, the
+//! *canonical form*, is what a schedule stores and what `spec.rs` searches.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -258,7 +259,7 @@ const ALL_YEARS: Field = Field {
     max: *YEARS.end(),
     ..PLAIN
 };
-/// 7 is another way to write Sunday.
+/// The day of the week as a user writes it, where 7 is another way to write Sunday.
 const WEEKDAYS: Field = Field {
     name: "DayOfWeek",
     default: "*",
@@ -353,6 +354,8 @@ fn range(part: &str, field: &Field) -> Result<Vec<Range>, String> {
 fn shortest(start: i32, mut end: i32, step: i32, is_weekday: bool) -> Vec<Range> {
     let mut ranges = Vec::new();
     if is_weekday && end == 7 {
+        // If the step reaches 7, add Sunday as a range of its own. This is not done for `0-7` and `1-7`, whose step
+        // is 1.
         if (7 - start) % step == 0 && (step > 1 || start > 1) {
             ranges.push(Range::default());
             if start == 7 {
@@ -416,6 +419,8 @@ fn cron_string(text: &str) -> Result<CronString, String> {
         });
     }
     let fields = expand_shorthand(fields).unwrap_or(fields);
+    // Seven fields are the most that are valid, so an eighth is enough to detect an error. Five fields omit the second
+    // and the year, and six omit the second.
     let mut words: Vec<&str> = fields.split_whitespace().take(8).collect();
     match words.len() {
         5 => words = [vec![""], words, vec![""]].concat(),

@@ -10,7 +10,7 @@ use bristlecone_proto::time::UnixNanos;
 use super::{Spec, canonical_spec};
 
 const TIMES_MAX: usize = 5;
-/// The search budget.
+/// The search budget, in the units of work that `spec.rs` calls probes.
 const PROBES: usize = 10_000;
 
 /// Returns the first five times after `now`, without jitter, and whether the search ran out of its budget.
@@ -27,6 +27,7 @@ pub fn preview(spec: Option<ScheduleSpec>, now: UnixNanos) -> Result<(Vec<UnixNa
         ..canonical
     })
     .map_err(reply::invalid_argument)?;
+    // The preview has no jitter, so the seed is empty.
     let mut search = spec.after("", now, PROBES);
     let times = search.by_ref().take(TIMES_MAX).map(|next| next.nominal).collect();
     Ok((times, search.is_exhausted()))

@@ -1,5 +1,7 @@
 //! Computes the times that match a schedule spec.
 //!
+//! A *nominal* time is a matching time before jitter is added. A *civil* time is a local date and wall-clock time.
+//!
 //! # Contract
 //! A time matches if it matches a calendar or an interval, matches no exclusion, and lies between the spec's start and
 //! end. Calendars match civil times in the spec's time zone: a time that a clock change skips does not match, and a
@@ -29,6 +31,7 @@ const SCAN_PROBES: usize = 32;
 /// Maximum number of UTC offset changes that custom time zone data may have within a period as long as the largest
 /// jitter. Computing jitter looks ahead over such a period, and the lookahead cannot be split across steps.
 const CHANGES_MAX: usize = 8;
+/// The largest jitter, about 50 days. Its product with a 32-bit hash fits into 64 bits.
 const JITTER_MS_MAX: u64 = u32::MAX as u64;
 
 /// A compiled schedule spec.
@@ -291,6 +294,8 @@ impl Search<'_> {
     /// Returns the first candidate after `after` among all calendars and intervals, ignoring exclusions.
     fn next_candidate(&mut self, after: i64) -> Option<Candidate> {
         let spec = self.spec;
+        // A large spec costs more for each candidate: one more probe for every 32 calendars and intervals, and for
+        // every 16 exclusions.
         self.probes += 1 + (spec.calendars.len() + spec.intervals.len()) / 32 + spec.excludes.len() / 16;
         for (next, calendar) in self.known.iter_mut().zip(&spec.calendars) {
             if next.is_some_and(|next| next.at <= after) {
@@ -331,6 +336,7 @@ impl Iterator for Search<'_> {
             .max(self.spec.start.saturating_sub(SECOND))
             .div_euclid(SECOND);
         let nominal = self.first_not_excluded(after)?;
+        // Scale the 32-bit hash to a number of milliseconds below the bound.
         let jitter = (u64::from(hash(self.seed, nominal)) * self.jitter_ms_max(nominal)) >> 32;
         let nominal = nominal.checked_mul(SECOND)?;
         let next = ActionTime {
@@ -385,7 +391,9 @@ fn all_times(calendars: &[Calendar], intervals: &[Interval]) -> Times {
     times
 }
 
+/// The bit set of all hours.
 const HOURS: u64 = (1 << 24) - 1;
+/// The bit set of all minutes, or of all seconds.
 const SIXTY: u64 = (1 << 60) - 1;
 
 fn zone(spec: &ScheduleSpec) -> Result<TimeZone, String> {

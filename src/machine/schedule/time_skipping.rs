@@ -1,9 +1,11 @@
 //! Time skipping: a schedule's clock jumps from action to action until its fast-forward is complete.
 //!
+//! The schedule's *head* is the row with its progress. An *action* is one start of the schedule's workflow.
+//!
 //! # Contract
 //! All times in a schedule's head are on its own clock, which is real time plus an offset. The clock jumps only while
 //! the schedule is idle, and only as far as its next deadline, so no action is missed. The workflows that it starts
-//! begin at its time. The rules follow `chasm/lib/scheduler` in Temporal's server.
+//! begin at the time on the schedule's clock. The rules follow `chasm/lib/scheduler` in Temporal's server.
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::record::ScheduleHead;
@@ -27,7 +29,7 @@ pub(super) fn check(patch: &mut SchedulePatch, limits: &Limits) -> Result<(), Re
         ));
     }
     check_fields(config, limits)?;
-    // A schedule has no end at which the skipping would stop.
+    // A schedule has no end at which the skipping would stop, so it needs a fast-forward.
     if config.enabled && config.fast_forward_config.is_none() {
         let message = "schedule time_skipping_config: fast_forward_config is required when enabled";
         return Err(reply::invalid_argument(message));
@@ -69,7 +71,8 @@ pub(super) fn advance(draft: &mut Draft<'_>, next: Option<UnixNanos>) -> Option<
     if is_idle && now < until && until <= SKIP_TARGET_MAX {
         skipping.offset = skipping.offset.saturating_add(until - now);
         count_skip(skipping);
-        // The last allowed skip still completes the fast-forward, once the actions at its target are taken.
+        // `count_skip` disables skipping after the last allowed skip. If that skip has reached the target, enable
+        // skipping again, so that a later step completes the fast-forward once the actions at the target are taken.
         if until == target
             && let Some(config) = &mut skipping.config
         {
@@ -89,7 +92,7 @@ fn pending_target(head: &ScheduleHead) -> Option<UnixNanos> {
 }
 
 /// Returns whether only the passing of time, or a new request, can advance the schedule. Workflows that were started
-/// with the policy `ALLOW_ALL` are not in `running`, and so do not hold the clock.
+/// with the policy `ALLOW_ALL` are not in `running`, and so do not keep the clock from jumping.
 pub(super) fn is_idle(head: &ScheduleHead) -> bool {
     !super::is_paused(head)
         && head.backfills.is_empty()

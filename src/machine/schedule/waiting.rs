@@ -1,12 +1,15 @@
 //! Applies changes of a schedule to workflow starts that it has already sent, but that are still waiting in its outbox.
 //! Otherwise a paused or deleted schedule could start workflows much later.
 //!
-//! # Contract
-//! A start *waits* if it is blocked, for example by a quota, or if its namespace has a start rate limit. A waiting
-//! start is reported as a buffered action. An action is *automatic* if it comes from the spec, and not from a trigger
-//! or a backfill.
+//! An *action* is one start of the schedule's workflow, and the *buffer* holds the actions that are due but not yet
+//! sent. To *abort* a start is to take its message back (`entity/outbox.rs`).
 //!
-//! | Event | Waiting starts that are aborted | Once the receiver confirms that, their actions |
+//! # Contract
+//! A start *waits* if its delivery is blocked, for example by a quota, or if its namespace has a start rate limit. A
+//! waiting start is reported as a buffered action. An action is *automatic* if it comes from the spec, and not from a
+//! trigger or a backfill.
+//!
+//! | Event | Waiting starts that are aborted | Once the abort is confirmed, their actions |
 //! |---|---|---|
 //! | the schedule is deleted | all | are forgotten |
 //! | its action, policies or remaining actions are updated | all | return to the buffer |
@@ -30,7 +33,7 @@ use crate::entity::outbox;
 /// Handles the report that the start of `action` is blocked.
 pub(crate) fn blocked(draft: &mut Draft<'_>, action: u64, message: &str) {
     if !in_flight(draft).any(|(start, _)| start.action == action) {
-        // The schedule that sent it has been deleted.
+        // The schedule that sent the start has been deleted, so the workflow must not start.
         return outbox::abort(draft, action);
     }
     if let Some(schedule) = draft.schedule_mut() {
@@ -69,8 +72,9 @@ pub(super) fn abort(draft: &mut Draft<'_>, selects: impl Fn(&Draft<'_>, &Schedul
     }
 }
 
-/// Counts the aborted automatic starts against a limit on actions that an update has just set, because [`aborted`]
-/// gives each one back. The remaining actions can be negative until then.
+/// Subtracts the aborted automatic starts from a limit on actions that an update has just set. [`aborted`] adds one
+/// action back for each of them, which would otherwise exceed the new limit. The remaining actions can be negative
+/// until then.
 pub(super) fn charge_to_new_limit(draft: &mut Draft<'_>) {
     let starts = in_flight(draft)
         .filter(|(start, state)| is_automatic(start) && *state == State::Aborted)
@@ -108,7 +112,8 @@ pub(super) fn aborted(draft: &mut Draft<'_>, start: &ScheduleStarting) {
     }
 }
 
-/// If a start has waited beyond its catchup window, drops the automatic actions that became late behind it.
+/// If a start has waited beyond its catchup window, drops the automatic actions in the buffer whose own windows ended
+/// during that wait.
 pub(super) fn drop_late_behind(draft: &mut Draft<'_>, start: &ScheduleStarting) {
     let now = draft.now();
     if !is_late(draft, start) {

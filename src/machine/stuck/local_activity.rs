@@ -1,5 +1,7 @@
 //! Detects local activities that keep failing. They run inside workflow tasks, so only the SDKs' records show them.
 //!
+//! `workflow/fold.rs` calls this module for the events that matter.
+//!
 //! # Contract
 //! - For a long backoff, an SDK records a marker with the failure and starts a timer. The backoff is remembered until
 //!   the timer is canceled, or has fired and a workflow task has completed.
@@ -25,12 +27,13 @@ use crate::entity::Run;
 const CORE_MARKER: &str = "core_local_activity";
 /// The marker's name in the Go and Java SDKs.
 const MARKER: &str = "LocalActivity";
-/// Larger details are not parsed. Those of the SDKs have about 300 bytes.
+/// Larger marker details are not parsed. The details that the SDKs write have about 300 bytes.
 const DETAIL_BYTES_MAX: usize = 1_024;
-/// SDKs round the length of the timer.
+/// SDKs round the length of a backoff's timer, so a timer matches a backoff if they differ by at most this much.
 const ROUNDING_MS: u64 = 1_000;
 
-/// Folds a completed workflow task. Its commands, which follow, record the backoffs that begin again.
+/// Folds a completed workflow task, and forgets the backoffs whose timers are no longer pending. If such an activity
+/// has failed again, the task's commands, which are folded next, record its new backoff.
 pub(crate) fn task_completed(run: &mut Run, completed: &WorkflowTaskCompletedEventAttributes) {
     let retries = completed
         .metering_metadata
@@ -53,7 +56,7 @@ pub(crate) fn marker_recorded(run: &mut Run, marker_event_id: i64, marker: &Mark
     if let Some(state) = &mut run.head.stuck_state {
         state.local_retries = 0;
     }
-    // The Java SDK wraps the activity's failure.
+    // The Java SDK wraps the activity's failure, so check the cause too.
     let mut failures = marker
         .failure
         .iter()
@@ -77,6 +80,7 @@ pub(crate) fn marker_recorded(run: &mut Run, marker_event_id: i64, marker: &Mark
 pub(crate) fn timer_started(run: &mut Run, event_id: i64, timer: &TimerStartedEventAttributes) {
     let Some(state) = &mut run.head.stuck_state else { return };
     let length_ms = duration_nanos(timer.start_to_fire_timeout.as_ref()) / NANOS_PER_MS;
+    // A `timer_event_id` of 0 means that the backoff has no timer yet.
     let fits = |backoff: &&mut LocalBackoff| {
         backoff.timer_event_id == 0 && backoff.backoff_ms.abs_diff(length_ms) <= ROUNDING_MS
     };
@@ -94,7 +98,8 @@ pub(crate) fn timer_canceled(run: &mut Run, started_event_id: i64) {
     }
 }
 
-/// Forgets the retries in a worker's memory once the run has no workflow task in which they could continue.
+/// Resets the count of retries that a worker has made in memory, once the run has no workflow task in which they could
+/// continue.
 pub(super) fn end_of_step(run: &mut Run) {
     if run.head.workflow_task.is_none()
         && run

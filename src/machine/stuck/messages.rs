@@ -1,10 +1,12 @@
 //! Marks a run as stuck if one of its outbox messages cannot be delivered, for example because a quota blocks the start
 //! of a child.
 //!
+//! A *stuck* run has *reasons*: short texts that say why it makes no progress (`stuck.rs`).
+//!
 //! # Contract
-//! The shard reports each such message repeatedly. The sending run records only one message for each reason, so a
-//! thousand blocked children cause only one change to the run. When the recorded message leaves the outbox, its record
-//! is removed, or moves to another start that is still blocked.
+//! The shard reports each undeliverable message repeatedly. The sending run records only one message for each reason,
+//! so a thousand blocked children cause only one change to the run. When the recorded message leaves the outbox, its
+//! record is removed, or moves to another start that is still blocked.
 
 use alloc::format;
 use alloc::string::String;
@@ -56,7 +58,8 @@ pub(crate) fn forget_removed(draft: &mut Draft<'_>) {
         .map(|(at, send)| (at, send.run_id.clone(), send.state()))
         .collect();
     for (sequence, run_id, state) in known {
-        // Only a start can be blocked or aborted, so the reason of such a message also fits another blocked start.
+        // A message that is not `Pending` is a start that was blocked or aborted. Its reason therefore also fits any
+        // other blocked start of the run, so move the record to such a start.
         let next = outbox::blocked(draft)
             .find(|(_, send)| send.run_id == run_id)
             .map(|(next, _)| next);

@@ -1,4 +1,5 @@
-//! Validates a `ScheduleActivityTask` command, and fills in its default timeouts and retry policy.
+//! Validates a `ScheduleActivityTask` command, and fills in its default timeouts and retry policy. Standalone
+//! activities and updates of an activity's options are validated as such a command too.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -22,7 +23,7 @@ pub(crate) fn complete(
     limits: &Limits,
 ) -> Result<ScheduleActivityTaskCommandAttributes, String> {
     let mut command = command.clone();
-    let queue = task_queue(command.task_queue.as_ref(), "", limits)?;
+    let queue = task_queue(command.task_queue.as_ref(), super::NO_DEFAULT_NAME, limits)?;
     internal_queue_access(&queue.name, workflow_queue)?;
     command.task_queue = Some(queue);
     let activity_type = command.activity_type.as_ref().map_or("", |t| t.name.as_str());

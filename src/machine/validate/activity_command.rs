@@ -1,4 +1,5 @@
-//! Validates the requests to pause, unpause, reset and update an activity by id, with Temporal 1.32's messages.
+//! Validates the requests to pause, unpause, reset and update an activity by id, with Temporal 1.32's messages. The
+//! frontend runs these checks before it sends a request to a shard.
 
 use alloc::format;
 use alloc::string::String;
@@ -9,13 +10,16 @@ use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::workflowservice::v1::UpdateActivityExecutionOptionsRequest;
 use prost_types::Duration;
 
-use super::{blob_fits, duration, internal_queue_access, priority, retry_policy, task_queue};
+use super::{
+    NO_DEFAULT_NAME, NO_PARENT_QUEUE, blob_fits, duration, internal_queue_access, priority, retry_policy, task_queue,
+};
 use crate::activity::options::lower_camel;
 use crate::activity::standalone::{check_ids, check_length};
 use crate::budget::MASK_PATHS_MAX;
 use crate::context::Limits;
 
-/// The fields that the four requests share. A field is empty if the request does not have it.
+/// The fields that the four requests share. A field is empty if the request does not have it. *Command* here means a
+/// client's request to control an activity, not a command that a workflow task returns.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ActivityCommand<'a> {
     /// The activity's id.
@@ -81,7 +85,10 @@ fn check_option(options: &mut ActivityOptions, path: &str, limits: &Limits) -> R
         Ok(())
     };
     match (lower_camel(path).as_str(), options.retry_policy.as_mut()) {
-        ("taskQueue.name", _) => internal_queue_access(&task_queue(options.task_queue.as_ref(), "", limits)?.name, ""),
+        ("taskQueue.name", _) => {
+            let queue = task_queue(options.task_queue.as_ref(), NO_DEFAULT_NAME, limits)?;
+            internal_queue_access(&queue.name, NO_PARENT_QUEUE)
+        }
         ("scheduleToCloseTimeout", _) => cap(&mut options.schedule_to_close_timeout, "ScheduleToCloseTimeout"),
         ("scheduleToStartTimeout", _) => cap(&mut options.schedule_to_start_timeout, "ScheduleToStartTimeout"),
         ("startToCloseTimeout", _) => cap(&mut options.start_to_close_timeout, "StartToCloseTimeout"),
@@ -108,7 +115,7 @@ fn check_option(options: &mut ActivityOptions, path: &str, limits: &Limits) -> R
         ("retryPolicy.maximumAttempts", Some(policy)) if policy.maximum_attempts < 0 => {
             Err("MaximumAttempts cannot be negative on retry policy.".into())
         }
-        // Merging reports a missing policy.
+        // If the policy is missing, `activity/options.rs` reports that when it merges the options.
         ("retryPolicy.initialInterval" | "retryPolicy.maximumInterval" | "retryPolicy.maximumAttempts", _) => Ok(()),
         _ => Err(format!("unsupported update_mask path: {path:?}")),
     }

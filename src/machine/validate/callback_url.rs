@@ -56,7 +56,8 @@ fn parse_http_url(url: &str) -> Result<Url, String> {
     if !has_scheme("http:") && !has_scheme("https:") {
         return Err(format!("invalid url: unknown scheme: {url}"));
     }
-    // The `url` crate reads `http:///x` and `http:x` as `http://x`. For Temporal they have no host.
+    // The `url` crate reads `http:///x` and `http:x` as `http://x`. For Temporal they have no host, so detect and
+    // reject them.
     let is_missing_authority = Cell::new(false);
     let on_violation = |violation: SyntaxViolation| {
         if violation == SyntaxViolation::ExpectedDoubleSlash {

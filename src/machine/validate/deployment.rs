@@ -17,13 +17,15 @@ pub fn version_names(name: &str, build_id: &str, limits: &Limits) -> Result<(), 
 /// Validates a deployment's name.
 ///
 /// # Errors
-/// It is empty, too long, starts with `__`, or contains a dot or a colon, which join it with a build id.
+/// The name is empty, too long, starts with `__`, or contains a dot or a colon. Those two characters separate the name
+/// from the build id in a version string.
 pub fn deployment_name(name: &str, limits: &Limits) -> Result<(), String> {
     version_field("WorkerDeploymentName", name, &['.', ':'], limits)
 }
 
 fn version_field(what: &str, value: &str, separators: &[char], limits: &Limits) -> Result<(), String> {
-    // Temporal builds a workflow id from this prefix and both fields.
+    // Temporal builds a workflow id from this prefix and both fields, so each field may use half of the length that
+    // remains.
     const ID_PREFIX_BYTES: usize = "temporal-sys-worker-deployment-version:".len();
     if value.is_empty() {
         return Err(format!("{what} cannot be empty"));

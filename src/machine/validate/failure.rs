@@ -47,6 +47,7 @@ pub(crate) fn timeout(message: String, timeout_type: TimeoutType) -> Failure {
 
 /// Returns the replacement to record in history for an oversized failure, or `None` if the failure is within the limit.
 pub(crate) fn truncate_for_history(failure: &Failure, limits: &Limits) -> Option<Failure> {
+    // The truncated original becomes the cause, and may use a quarter of the limit.
     const KEPT_DIVISOR: usize = 4;
     if failure.encoded_len() <= limits.blob_bytes_max {
         return None;
@@ -95,6 +96,7 @@ fn truncated_to_depth(failure: &Failure, bytes: usize, depth: usize) -> Failure 
                 r#type: budget.take(&info.r#type),
                 ..ApplicationFailureInfo::default()
             };
+            // Allow for the encoding of the message around these fields.
             budget.spend(8);
             Some(FailureInfo::ApplicationFailureInfo(kept))
         }

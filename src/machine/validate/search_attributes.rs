@@ -104,7 +104,8 @@ pub(crate) fn check(attributes: Option<&SearchAttributes>, ctx: &StepContext<'_>
         };
         let is_parsed = payload.data.len() <= ctx.limits.search_attribute_bytes_max.max(OVERSIZED_PARSED_BYTES_MAX);
         if is_parsed && !payload_has_type(payload, value_type) {
-            // The cached namespace may be stale: the attribute may have been re-registered with another type.
+            // The shard's copy of the namespace may be stale: the attribute may have been registered again with another
+            // type. So make the shard confirm that its copy is current.
             ctx.namespaces.note_missing();
             let type_name = type_name(value_type);
             let text = String::from_utf8_lossy(&payload.data);

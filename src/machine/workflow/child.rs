@@ -1,5 +1,8 @@
 //! Child workflows: the messages between a parent entity and a child entity.
 //!
+//! A start is *blocked* if a quota or a quarantine keeps it from being delivered (`entity/outbox.rs`). A *reset run* is
+//! the new run that a reset creates.
+//!
 //! # Contract
 //! ```text
 //! parent                                   child
@@ -189,6 +192,7 @@ pub(crate) fn parent_closed(mut draft: Draft<'_>, input: &ParentClosed) -> Step 
     let Some(parent) = &input.parent else {
         return draft.unchanged(reply::done());
     };
+    // The empty id finds the current run.
     let child = draft.find_run("").ok().filter(|run_id| {
         let run = draft.run(run_id);
         let of_parent = is_parent(run, parent) || is_parent_after_reset(run, input);
@@ -219,6 +223,7 @@ pub(crate) fn parent_closed(mut draft: Draft<'_>, input: &ParentClosed) -> Step 
                     workflow_id,
                     run_id: parent.run_id.clone(),
                 };
+                // No event of the parent initiated this cancellation, so the initiated event id is 0.
                 let sender = Some((&sender, 0));
                 let cancel = Cancel {
                     reason: "",
@@ -309,7 +314,7 @@ pub(crate) fn on_start_reply(
             add_failed(draft, run_id, &child, message, rejection);
             draft.schedule_workflow_task(run_id);
         }
-        // `ChildClosed` overtook this reply, so the start is already recorded.
+        // Usually `ChildClosed` has overtaken this reply, so the start is already recorded.
         _ => {}
     }
 }
@@ -427,6 +432,7 @@ pub(crate) fn child_closed(mut draft: Draft<'_>, input: &ChildClosed) -> Step {
         let header = header.and_then(|attributes| attributes.header);
         add_started(&mut draft, run_id, &child, &input.first_run_id, header);
     }
+    // A started event that is still buffered has a negative placeholder as its id. Use 0 in that case.
     let started_event_id = draft
         .run(run_id)
         .children
@@ -452,7 +458,7 @@ pub(crate) fn pending_namespace_id<'a>(draft: &'a Draft<'_>, input: &ChildClosed
         .children
         .get(&input.initiated_event_id)?
         .namespace_id;
-    // Old servers wrote only the namespace's name.
+    // Old Temporal servers wrote only the namespace's name, so an imported child may have no id. Assume this namespace.
     Some(if id.is_empty() { &draft.id().namespace_id } else { id })
 }
 

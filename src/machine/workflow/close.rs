@@ -1,5 +1,7 @@
 //! Closes a run and notifies its parent, its children and its schedule.
 //!
+//! A run's *successor* is its retry, its next cron run, or the run that it continues as.
+//!
 //! # Contract
 //! Every close event is added through [`close`], so that no notification is missed. The parent is notified only when
 //! the last run of a chain of runs closes. Children are notified whenever a run closes, even if it has a successor.
@@ -32,7 +34,8 @@ pub(crate) fn close(draft: &mut Draft<'_>, run_id: &str, event: HistoryEvent) ->
         })
         .collect();
     let event_id = draft.add_event(run_id, event);
-    // A reset does this once the new run exists, which may inherit some of the starts.
+    // A reset aborts the blocked child starts itself, after it has created the new run, because that run may inherit
+    // some of them.
     if draft.run(run_id).head.reset_run_id.is_empty() {
         child::abort_orphaned_starts(draft);
     }

@@ -1,4 +1,5 @@
 //! The commands that a worker sends when it completes a workflow task. Each command has its own file.
+//! `workflow_task/complete.rs` calls [`apply`] for each command.
 //!
 //! # Contract
 //! Commands are applied in order. The first one that fails aborts the whole completion: the draft is discarded, and
@@ -324,7 +325,8 @@ fn bytes_after_upsert(
     fields: Option<&BTreeMap<String, Payload>>,
     upserted: &BTreeMap<String, Payload>,
 ) -> usize {
-    // Both messages consist of one map with field number 1.
+    // `Memo` and `SearchAttributes` each consist of one map with field number 1, so a `Memo` measures an entry of
+    // either.
     let encoded = |name: &String, payload: &Payload| {
         Memo {
             fields: [(name.clone(), payload.clone())].into(),

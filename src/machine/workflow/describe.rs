@@ -39,8 +39,8 @@ const NO_EXPIRATION: Timestamp = Timestamp {
     nanos: 0,
 };
 
-/// Handles DescribeWorkflowExecution. Like [`crate::workflow::history_head`], it persists a soft start before exposing
-/// it.
+/// Handles DescribeWorkflowExecution. Like [`crate::workflow::history_head`], it persists a soft start first, so that
+/// the caller never sees a start that a leader change could undo. The start of a speculative task stays in memory.
 pub(crate) fn describe(mut draft: Draft<'_>, request: &DescribeWorkflowExecutionRequest) -> Step {
     let run_id = match draft.find(request.execution.as_ref()) {
         Ok(run_id) => run_id,
@@ -141,6 +141,7 @@ fn info(entity: &EntityId, run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutio
 fn extended_info(run: &Run, ctx: &StepContext<'_>) -> WorkflowExecutionExtendedInfo {
     // A reset's request id is stored only to detect retries, so it is not reported.
     let shown = |info: &record::RequestIdInfo| info.event_type != EventType::WorkflowTaskFailed as i32;
+    // A signal's event id is 0 if the namespace does not record it, and negative while the event is buffered.
     let signals = run
         .signal_requests
         .iter()

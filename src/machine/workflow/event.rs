@@ -1,5 +1,8 @@
 //! Creates and classifies history events.
 //!
+//! The *buffer* holds the events that arrive while a worker has a workflow task. They get their ids when the buffer is
+//! *flushed* to the history (`entity/draft/buffer.rs`).
+//!
 //! # Contract
 //! Classification depends only on the event type. It matches Temporal's server, because it determines the order of
 //! events, and SDKs replay them in exactly that order.

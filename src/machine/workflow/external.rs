@@ -48,7 +48,7 @@ pub(crate) fn signal_external(mut draft: Draft<'_>, input: &SignalExternal) -> S
         input: input.input.as_ref(),
         header: input.header.as_ref(),
         identity: event::SERVER,
-        // Only recorded: the message's receipt deduplicates it.
+        // The request id is only recorded in the event. The message's receipt is what deduplicates the signal.
         request_id: &input.request_id,
         links: &[],
         sender: Some(&execution),
@@ -61,6 +61,7 @@ pub(crate) fn signal_external(mut draft: Draft<'_>, input: &SignalExternal) -> S
     }
     let backing_off = draft.run(&run_id).is_backing_off();
     signal::deliver(&mut draft, &run_id, &signal);
+    // A signal does not end a start delay, or the wait for a cron time or a retry.
     if !backing_off {
         draft.schedule_workflow_task(&run_id);
     }

@@ -36,10 +36,12 @@ pub(crate) use builds::deployment_name;
 pub(crate) use deferred::Deferred;
 pub(crate) use fields::{is_nil, merge, set_attribute};
 
-/// Placeholder for the id of an event that is still buffered.
+/// Placeholder for the id of an event that is still buffered. It is negative, so that it differs from every real id and
+/// from 0, which means no event.
 pub const BUFFERED_EVENT_ID: i64 = -123;
 
-/// Applies an event to an existing run. `batch_id` is the id of the first event in the event's batch.
+/// Applies an event to an existing run. `batch_id` is the id of the first event in its *event batch* (the events that
+/// are stored as one row), or 0 if the event is buffered.
 pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64, limits: &Limits, deferred: &mut Deferred) {
     let Some(attributes) = &event.attributes else { return };
     match attributes {

@@ -1,4 +1,7 @@
 //! Reports the current end of a run's history to a caller that is about to read it.
+//!
+//! The *virtual events* are the events of a retried or speculative workflow task, which are not in the stored history
+//! yet.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -19,6 +22,7 @@ pub(crate) fn history_head(mut draft: Draft<'_>, input: &HistoryHead) -> Step {
         Ok(run_id) => run_id,
         Err(rejection) => return draft.reject(rejection),
     };
+    // If a worker is paging through a long history for its workflow task, the task's timeout may restart.
     if input
         .paging
         .as_ref()
@@ -38,7 +42,8 @@ pub(crate) fn history_head(mut draft: Draft<'_>, input: &HistoryHead) -> Step {
 }
 
 fn end(run: &Run, with_virtual_events: bool) -> HistoryEnd {
-    // A standalone activity changes state without adding events, so its long polls watch the transition count.
+    // A standalone activity or Nexus operation changes without adding events. So report how often the run has changed
+    // (`transitions`) in place of the next event id, which is what long polls watch.
     let changes = run.head.standalone.as_ref().map(|_| run.head.transitions);
     HistoryEnd {
         run_id: run.id.clone(),

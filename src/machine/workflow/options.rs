@@ -89,7 +89,7 @@ fn validate_request(draft: &Draft<'_>, request: &UpdateWorkflowExecutionOptionsR
 }
 
 /// Applies the options selected by `paths` to an open run. Returns the resulting options and whether they changed.
-/// Begins a transition only if they did.
+/// Leaves the run untouched if they did not.
 pub(crate) fn apply(
     draft: &mut Draft<'_>,
     run_id: &str,
@@ -110,7 +110,8 @@ pub(crate) fn apply(
     let current = current_options(run);
     let merged = merged(current.clone(), &requested, paths)
         .map_err(|error| reply::invalid_argument(format!("error applying update_options: {error}")))?;
-    // Repeating a fast-forward starts it again from the current time.
+    // A *fast-forward* skips a duration that counts from the current time. So repeating one is a change, even if the
+    // options are equal.
     let fast_forwards = paths.iter().any(|path| path == TIME_SKIPPING_PATH)
         && merged
             .time_skipping_config
@@ -177,8 +178,8 @@ fn default_pinned_version(
     Ok(())
 }
 
-/// Returns the run's versioning behavior and version, ignoring any transition. An override takes precedence over the
-/// values that the worker reported with its last workflow task.
+/// Returns the run's versioning behavior and version, ignoring a move to another version that is in progress. An
+/// override takes precedence over the values that the worker reported with its last workflow task.
 pub(crate) fn effective(
     versioning: Option<&WorkflowExecutionVersioningInfo>,
 ) -> (VersioningBehavior, Option<WorkerDeploymentVersion>) {
@@ -247,7 +248,8 @@ pub(crate) fn for_description(stored: &WorkflowExecutionVersioningInfo) -> Workf
     if let Some(transition) = &mut info.version_transition {
         transition.version = legacy_string(transition.deployment_version.as_ref());
     }
-    // A run that began below the baseline feature level may store the override exactly as it was sent.
+    // A run that began below the lowest feature level that is still supported may store the override exactly as it was
+    // sent, with deprecated fields. So convert it here too.
     info.versioning_override = stored.versioning_override.as_ref().and_then(for_event);
     if let Some(shown) = &mut info.versioning_override {
         match &shown.r#override {

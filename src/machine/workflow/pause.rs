@@ -5,7 +5,7 @@
 //! |---|---|
 //! | Scheduled workflow task | Fails, as in Temporal 1.32. Unpausing schedules a new one |
 //! | Started workflow task | Continues, but no new task follows it |
-//! | Activities that are scheduled or in retry backoff | Removed from the backlog; their timeouts still apply |
+//! | Activities that are scheduled or in retry backoff | Not offered to workers; their timeouts still apply |
 //! | Started activities | Continue |
 //! | An activity that an operator then unpauses, resets or updates | Runs and retries, as in Temporal 1.31 |
 //! | Timers, signals, cancellation requests | Recorded, but no workflow task is scheduled yet |

@@ -1,4 +1,7 @@
 //! QueryWorkflow: decides how to deliver a query so that it observes every earlier event.
+//!
+//! A query goes *directly* to a worker if the run has completed a workflow task and has no further one to run.
+//! Otherwise it is *buffered*, and travels with a workflow task. This module only chooses the route.
 
 use bristlecone_proto::entity::{DirectQuery, QueryRoute, Rejection, query_route::Route, reply::Kind};
 use bristlecone_proto::reply;
@@ -39,6 +42,7 @@ pub(crate) fn query(draft: Draft<'_>, request: &QueryWorkflowRequest) -> Step {
 }
 
 fn route(run: &Run, condition: QueryRejectCondition, draft: &Draft<'_>) -> Result<Route, Rejection> {
+    // From this attempt on, the workflow task counts as failing and queries are rejected.
     const FAILING_ATTEMPT: i32 = 3;
     let status = run.head.status();
     let rejected = match condition {
@@ -75,6 +79,7 @@ fn not_ready_yet(run: &Run, ctx: &StepContext<'_>) -> Result<Route, Rejection> {
     let now = run.virtual_time(ctx.now);
     let until = run.head.first_task_backoff_until.as_ref().map_or(now, nanos);
     let caller_timeout = i64::try_from(ctx.caller_timeout_ms.saturating_mul(NANOS_PER_MS)).unwrap_or(i64::MAX);
+    // A timeout of 0 means that the caller's deadline is unknown.
     if ctx.caller_timeout_ms > 0 && now.saturating_add(caller_timeout) < until {
         return Err(reply::workflow_not_ready("Workflow task is not scheduled yet."));
     }

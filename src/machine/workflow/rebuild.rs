@@ -15,11 +15,12 @@ use crate::workflow::{external_payloads, fold};
 
 /// Returns the state of a run after applying `batches` and then the `buffered` events, which have no ids yet.
 ///
-/// Returns `None` if the history does not begin with a `WorkflowExecutionStarted` event, or if a batch is empty.
+/// Returns `None` if the history does not begin with a `WorkflowExecutionStarted` event, or if an event batch is empty.
 pub fn rebuild(run_id: &str, batches: &[Vec<HistoryEvent>], buffered: &[HistoryEvent], limits: &Limits) -> Option<Run> {
     let mut run = fold::start::run(run_id, batches.first()?.first()?, limits)?;
     let mut deferred = fold::Deferred::default();
     for batch in batches {
+        // Give up if a batch is empty.
         batch.first()?;
         fold_batch(&mut run, batch, limits, &mut deferred);
     }
@@ -30,7 +31,7 @@ pub fn rebuild(run_id: &str, batches: &[Vec<HistoryEvent>], buffered: &[HistoryE
     Some(run)
 }
 
-/// Applies a stored batch of events to a run, and counts them as part of its history.
+/// Applies a stored event batch to a run, and counts them as part of its history.
 pub(crate) fn fold_batch(run: &mut Run, batch: &[HistoryEvent], limits: &Limits, deferred: &mut fold::Deferred) {
     let Some(batch_id) = batch.first().map(|first| first.event_id) else {
         return;
@@ -40,7 +41,7 @@ pub(crate) fn fold_batch(run: &mut Run, batch: &[HistoryEvent], limits: &Limits,
     }
 }
 
-/// Like [`fold_batch`], for one event of the batch that begins at `batch_id`.
+/// Like [`fold_batch`], for one event of the event batch whose first event has the id `batch_id`.
 pub(crate) fn fold_event(
     run: &mut Run,
     event: &HistoryEvent,

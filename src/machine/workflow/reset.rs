@@ -1,5 +1,7 @@
 //! ResetWorkflowExecution: creates a new run from a prefix of another run's history.
 //!
+//! In the code, `finish` is the request's `workflow_task_finish_event_id`: the first event that is not copied.
+//!
 //! # Contract
 //! The new run copies the history of the *base run* up to the *reset point*, a workflow task, and then fails that
 //! task. Activities that had started by then fail, and the other pending activities are dispatched again. External
@@ -55,6 +57,7 @@ use crate::{Step, activity};
 
 /// The request id recorded for a workflow task that is started without a poll.
 const NO_REQUEST: &str = "emptyUuid";
+/// The identity in the event that terminates the replaced run.
 const RESETTER: &str = "history-resetter";
 
 /// Handles ResetWorkflowExecution, and automatic resets caused by a bad binary. Idempotent by request id.
@@ -115,7 +118,8 @@ fn execute(draft: &mut Draft<'_>, request: &ResetWorkflowExecutionRequest, input
         access,
     )?;
     child::abort_orphaned_starts(draft);
-    // The new run may have missed a child's close if the base run was closed, or if no event was reapplied.
+    // The new run may have missed a child's close if the base run was closed, or if no event was reapplied. So ask each
+    // child for its outcome.
     if !was_open || reapply::excludes_everything(request) {
         child::await_children(draft, &new_run_id);
     }
@@ -150,7 +154,8 @@ fn copy_at_once(
     };
     let started_activities = before.iter().flatten().filter_map(activity_started).collect();
     let last_task_id = draft.last_task_id();
-    // This lets the run take over a workflow limit's permit. `branch` sets the time in the run's own clock.
+    // `adopt_run` needs to see that this is a reset, so that the new run takes over the old run's place under a
+    // workflow limit (`start_queue.rs`). `branch` later corrects the time to the new run's own clock.
     run.head.reset_start_time = Some(timestamp(draft.now()));
     draft.adopt_run(run, before);
     branch(
@@ -160,6 +165,7 @@ fn copy_at_once(
         last_task_id,
         &started_activities,
     )?;
+    // The first event after the reset point is in the base run, and no event has been reapplied yet.
     reapply::reapply(draft, &new_run_id, after, request, (true, 0))?;
     Ok(new_run_id)
 }
@@ -182,7 +188,7 @@ fn operations(request: &ResetWorkflowExecutionRequest) -> Result<Vec<&UpdateWork
         .collect()
 }
 
-/// The events of one run, by batch.
+/// The events of one run, by event batch.
 struct RunEvents {
     run_id: String,
     batches: Vec<Vec<HistoryEvent>>,
@@ -234,7 +240,7 @@ fn decode_histories(draft: &Draft<'_>, first_id: &str, runs: &[RunHistory]) -> R
     Ok(histories)
 }
 
-/// Checks that the reset point is on a batch boundary, because batches are copied whole.
+/// Checks that the reset point is at the start of an event batch, because event batches are copied whole.
 fn check_boundary(base: Option<&RunEvents>, finish: i64) -> Result<(), Rejection> {
     let id = |event: Option<&HistoryEvent>| event.map_or(0, |event| event.event_id);
     let is_cut = |batch: &Vec<HistoryEvent>| id(batch.first()) < finish && finish <= id(batch.last());
@@ -245,7 +251,7 @@ fn check_boundary(base: Option<&RunEvents>, finish: i64) -> Result<(), Rejection
     }
 }
 
-/// Returns the error for a reset whose event `finish` is not the first of its batch.
+/// Returns the error for a reset whose event `finish` is not the first of its event batch.
 pub fn not_at_boundary(finish: i64) -> Rejection {
     reply::invalid_argument(format!(
         "StateRebuilder unable to Rebuild mutable state to event ID: {}, version: 0, this event must be at the boundary",
@@ -345,8 +351,8 @@ fn started_before(histories: &[RunEvents], finish: i64) -> BTreeSet<String> {
     before.filter_map(child).map(|execution| execution.run_id).collect()
 }
 
-/// Splits the histories into the batches before the reset point and the events after it. The latter include the events
-/// of the base run's successors.
+/// Splits the histories into the event batches before the reset point and the events after it. The latter include the
+/// events of the base run's successors.
 fn split(histories: Vec<RunEvents>, finish: i64) -> (Vec<Vec<HistoryEvent>>, Vec<HistoryEvent>) {
     let mut before = Vec::new();
     let mut after = Vec::new();
@@ -387,6 +393,7 @@ fn branch(
     request_ids.retain(|_, info| info.event_type == EventType::WorkflowExecutionStarted as i32);
     let head = &mut draft.run_mut(new_run_id).head;
     request_ids.extend(core::mem::take(&mut head.request_ids));
+    // Record the reset's own request id under the event that fails the workflow task, so that a retry is recognized.
     let event_type = EventType::WorkflowTaskFailed.into();
     let info = record::RequestIdInfo {
         event_type,
@@ -410,7 +417,8 @@ fn branch(
     Ok(())
 }
 
-/// Makes the new run start now, with task ids above `last_task_id`. Time skipped after the reset point is undone.
+/// Makes the new run start now, and gives its new events `task_id`s above `last_task_id`. Time that the base run
+/// skipped after the reset point is undone.
 fn restart_clock(draft: &mut Draft<'_>, new_run_id: &str, last_task_id: i64) {
     draft.set_time_offset(draft.run(new_run_id).time_offset());
     let now = draft.now();

@@ -33,6 +33,7 @@ pub(crate) fn backoff(
         _ => duration_nanos(policy.maximum_interval.as_ref()),
     };
     let mut interval = delay.unwrap_or_else(|| exponential(policy, attempt));
+    // A maximum of 0 means no limit, and an interval of 0 may mean that `exponential` overflowed.
     if maximum == 0 && interval <= 0 {
         return Err(RetryState::Timeout);
     }
@@ -87,6 +88,7 @@ pub(crate) fn capped_exponential(policy: &RetryPolicy, attempt: i32) -> i64 {
 
 /// Returns `initial × coefficient^(attempt − 1)` in nanoseconds, or 0 on overflow.
 pub(crate) fn exponential(policy: &RetryPolicy, attempt: i32) -> i64 {
+    // Just below `i64::MAX`.
     const OVERFLOW_NANOS: f64 = 9.2e18;
     let initial = duration_nanos(policy.initial_interval.as_ref()) as f64;
     let mut exponent = attempt.unsigned_abs() - 1;

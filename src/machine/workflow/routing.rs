@@ -1,5 +1,9 @@
 //! Decides which deployment version may start a run's tasks, and moves a run from one version to another.
 //!
+//! A version is written as `name:build`, and is empty for unversioned workers. A queue's *target* is the version to
+//! which its routing sends the run. A task's *key version* is the deployment version in the key of its stored row, and
+//! is normally empty unless the run is pinned (`versioning.rs`).
+//!
 //! # Contract
 //! Brokers match tasks by the version that the shard named in its offer, which may be out of date. Every start is
 //! therefore checked here against the run's state and the queue's current routing.
@@ -80,8 +84,9 @@ pub(crate) fn may_start_workflow_task(draft: &Draft<'_>, run: &Run, worker_versi
     target.version == worker_version
 }
 
-/// Returns whether a workflow task queue has neither a current nor a ramping version. No user has then chosen another
-/// version than that of a worker that asks for a task in a response, and there may be no unversioned worker.
+/// Returns whether a workflow task queue has neither a current nor a ramping version. A versioned worker that asks for
+/// a task in a response may then have it: no user has chosen a different version, and there may be no unversioned
+/// worker to run the task.
 pub(crate) fn is_unrouted(draft: &Draft<'_>, queue: &str) -> bool {
     let route = Route::of_tasks(
         draft.ctx().namespaces,
@@ -104,20 +109,21 @@ pub(crate) fn stays_with(run: &Run, worker_version: &str) -> bool {
     !run.is_changing_version() && own_version(run) == worker_version
 }
 
-/// Returns whether the worker that scheduled an activity may run it eagerly. It may also if the activity's queue has no
-/// current version, because an eager activity does not need the queue to have been polled.
+/// Returns whether the worker that scheduled an activity may run it eagerly. The worker may also do so if the
+/// activity's queue has no current version, because an eager activity does not need the queue to have been polled.
 pub(crate) fn may_start_eagerly(draft: &Draft<'_>, run: &Run, queue: &str, worker_version: &str) -> bool {
     let may_start = |version: &str| may_start_activity(draft, run, queue, version);
     stays_with(run, worker_version) && (may_start(worker_version) || may_start(""))
 }
 
-/// Returns whether the run's workflow tasks now go to another version than that of its sticky worker.
+/// Returns whether the run's workflow tasks now go to a different version than its sticky worker has.
 pub(crate) fn is_sticky_outdated(draft: &Draft<'_>, run: &Run) -> bool {
     run.head.sticky.is_some()
         && target(draft, TaskKind::Workflow, normal_queue(run), &key_version(run)).version != own_version(run)
 }
 
-/// Returns the versions at the start of a workflow task, or `None` if none is involved.
+/// Returns the worker's version and the queue's target at the start of a workflow task, or `None` if neither the worker
+/// nor the run is versioned.
 pub(crate) fn routed_start(draft: &Draft<'_>, run: &Run, worker_version: &str) -> Option<Box<RoutedStart>> {
     let is_unversioned = worker_version.is_empty() && run.head.versioning.is_none() && run.head.routing.is_none();
     if is_unversioned {
@@ -152,8 +158,8 @@ pub(crate) fn reports_new_target(run: &Run, start: &RoutedStart, limits: &Limits
     else {
         return true;
     };
-    // A target from before the declined one comes from stale metadata. Reporting it would make a workflow that
-    // continues as new without upgrading do so again and again.
+    // The previous run declined to upgrade to `declined`. A target with an older revision comes from stale metadata,
+    // and is not reported. Otherwise a workflow that continues as new without upgrading would do so again and again.
     let declined_version = version_or_empty(declined.deployment_version.as_ref());
     let is_older =
         is_same_deployment(&declined_version, &start.target_version) && start.revision < declined.revision_number;
@@ -185,8 +191,8 @@ pub(crate) fn apply_start(run: &mut Run, start: &RoutedStart, limits: &Limits) {
 }
 
 /// Begins a transition if a worker of `worker_version` is about to start an activity, and the run's next workflow task
-/// would move the run to that version. Otherwise the activity is versioned independently of its workflow. The draft's
-/// transition must have begun.
+/// would move the run to that version. Otherwise the activity is versioned independently of its workflow. The caller
+/// must have called `Draft::begin_transition`.
 pub(crate) fn follow_activity(draft: &mut Draft<'_>, run_id: &str, worker_version: &str) {
     let run = draft.run(run_id);
     let has_workflow_tasks = run.head.standalone.is_none() && !run.is_paused();
@@ -203,8 +209,8 @@ pub(crate) fn follow_activity(draft: &mut Draft<'_>, run_id: &str, worker_versio
     draft.schedule_workflow_task(run_id);
 }
 
-/// Records the version that has completed a workflow task, after its event was folded. If the completion ended a
-/// transition, `held_for` is how long the task took, in nanoseconds.
+/// Records the version that has completed a workflow task, after the completed event was applied to the run. If the
+/// completion ended a transition, `held_for` is how long the task took, in nanoseconds.
 pub(crate) fn note_completion(draft: &mut Draft<'_>, run_id: &str, worker_version: &str, held_for: Option<i64>) {
     let now = draft.now();
     let run = draft.run_mut(run_id);
@@ -269,8 +275,8 @@ fn is_pinned_off_target(run: &Run, start: &RoutedStart) -> bool {
 }
 
 /// Makes the shard confirm that its metadata is current before the run leaves its version for `target`, unless the
-/// revision proves that the routing is no older than the one that the run has followed. Stale metadata therefore never
-/// moves a run back.
+/// revision proves that the routing is no older than the routing that the run last followed. Stale metadata therefore
+/// never moves a run back.
 fn confirm_move(draft: &Draft<'_>, run: &Run, target: &Target) {
     let own = own_version(run);
     let revision = run

@@ -51,6 +51,7 @@ pub(crate) fn signal(mut draft: Draft<'_>, request: &SignalWorkflowExecutionRequ
             check(&draft, &run_id, &signal)?;
             let backing_off = draft.run(&run_id).is_backing_off();
             deliver(&mut draft, &run_id, &signal);
+            // A signal does not end a start delay, or the wait for a cron time or a retry.
             if !backing_off {
                 draft.schedule_workflow_task(&run_id);
             }
@@ -111,6 +112,7 @@ pub(crate) fn check(draft: &Draft<'_>, run_id: &str, signal: &Signal<'_>) -> Res
             "exceeded workflow execution limit for signal events (setting: history.maximumSignalsPerExecution)",
         ));
     }
+    // The workflow has tried to close, and failed because of buffered events. Another signal could make it fail again.
     if run.head.close_attempted && (run.has_started_task() || run.soft_start.is_some()) {
         return Err(reply::busy_workflow(
             "workflow operation can not be applied because workflow is closing",

@@ -86,7 +86,8 @@ fn started_by(draft: &Draft<'_>, signal: &Signal<'_>, fingerprint: u64) -> Optio
     (info.signal_hash == fingerprint).then(|| record.current_run_id.clone())
 }
 
-/// Returns a hash that distinguishes a retry from a new request with the same request id. Never 0.
+/// Returns a hash that distinguishes a retry from a new request with the same request id. It is never 0, which is what
+/// other kinds of request store.
 fn fingerprint(request: &SignalWithStartWorkflowExecutionRequest, signal: &Signal<'_>) -> u64 {
     let policies = [request.workflow_id_reuse_policy, request.workflow_id_conflict_policy];
     ids::hash(

@@ -122,7 +122,8 @@ fn create(mut draft: Draft<'_>, request: StartWorkflowExecutionRequest, terminat
     draft.finish(reply)
 }
 
-/// Returns whether the version of the worker that asks to run the first workflow task eagerly may run it.
+/// Returns whether the worker that asks to run the first workflow task eagerly has a deployment version that may run
+/// it.
 fn is_for_eager_worker(draft: &Draft<'_>, request: &StartWorkflowExecutionRequest) -> bool {
     let versioning_override = request.versioning_override.clone();
     let (_, pinned) = options::effective(Some(&WorkflowExecutionVersioningInfo {
@@ -143,7 +144,8 @@ fn eager_worker_version(request: &StartWorkflowExecutionRequest) -> String {
     versioning::version_or_empty(versioning::of_options(request.eager_worker_deployment_options.as_ref()).as_ref())
 }
 
-/// Terminates an open run so that a new one, which starts in real time, can replace it.
+/// Terminates an open run so that a new one can replace it. The new run starts in real time, even if the old run has
+/// skipped time.
 pub(crate) fn terminate_existing(draft: &mut Draft<'_>, existing: &str, new_run_id: &str) {
     let details = payload::texts(&format!("terminated by new runID: {new_run_id}"));
     let terminate = terminate::Terminate {
@@ -222,8 +224,8 @@ pub(crate) fn first_backoff(draft: &Draft<'_>, request: &StartWorkflowExecutionR
     cron::backoff(&request.cron_schedule, draft.now(), draft.now()).unwrap_or(0)
 }
 
-/// Checks that attaching the request keeps the run's head within the state size limit. Attached request ids and
-/// callbacks are stored in the head, which every later step rewrites.
+/// Checks that attaching the request keeps the run's *head* (the row with its scalar state) within the state size
+/// limit. Attached request ids and callbacks are stored in the head, which every later step rewrites.
 fn check_head_size(draft: &Draft<'_>, run_id: &str, request: &StartWorkflowExecutionRequest) -> Result<(), Rejection> {
     let callbacks: usize = request.completion_callbacks.iter().map(Message::encoded_len).sum();
     let bytes = draft.run(run_id).head.encoded_len() + request.request_id.len() + callbacks;

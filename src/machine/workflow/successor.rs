@@ -246,8 +246,9 @@ fn callbacks(run: &Run) -> Vec<Callback> {
     crate::callback::of_close(run).cloned().collect()
 }
 
-/// Returns the worker's version stamp if the run uses build id versioning. The workers of a deployment may send such a
-/// stamp too, but a successor that kept it could never move to unversioned workers.
+/// Returns the worker's build id (its `WorkerVersionStamp`) if the run uses build id versioning. Workers that use
+/// deployment versioning may send a stamp too. That stamp is not returned, because a successor that kept it could never
+/// move to unversioned workers.
 fn versioned(run: &Run) -> Option<WorkerVersionStamp> {
     if routing::effective(run).0 != VersioningBehavior::Unspecified {
         return None;

@@ -1,9 +1,11 @@
 //! Time skipping: a run's clock jumps ahead whenever the run only waits for time to pass.
 //!
+//! A *fast-forward* skips a given duration, and then turns skipping off.
+//!
 //! # Contract
-//! A run's *virtual time* is real time plus an offset, which only time-skipping transition events change. A run that
-//! has skipping enabled jumps to its next deadline at the end of any step that leaves it idle, and never beyond it. The
-//! deadline is then due, and an ordinary wake handles it. The behavior follows
+//! A run's *virtual time* is real time plus an offset, which only `WorkflowExecutionTimeSkippingTransitioned` events
+//! change. A run that has skipping enabled jumps to its next deadline at the end of any step that leaves it idle, and
+//! never beyond it. The deadline is then due, and an ordinary wake handles it. The behavior follows
 //! `service/history/workflow/timeskipping.go` in Temporal's server.
 //!
 //! | New run | Offset | Settings | Fast-forward and skip count |
@@ -93,10 +95,11 @@ pub fn check_fast_forward_id(id: &str) -> Result<(), Rejection> {
 }
 
 /// Advances the clock of an open run to its next deadline, if the run skips time and has nothing else to wait for. Call
-/// it once, at the end of a transition.
+/// it once, at the end of a step that has changed the run.
 pub(crate) fn skip_if_idle(draft: &mut Draft<'_>, run_id: &str) {
     let run = draft.run(run_id);
-    // Retries of an activity add no other events, so nothing else would enforce the history's limit.
+    // Retries of an activity add no other events, so nothing else would enforce the history's limit. So stop skipping,
+    // which adds an event each time, once the history is full.
     let has_room = run.head.next_event_id <= draft.ctx().limits.history_events_max;
     if !config(run).is_some_and(|config| config.enabled) || !has_room || !is_idle(run) {
         return;
@@ -107,7 +110,8 @@ pub(crate) fn skip_if_idle(draft: &mut Draft<'_>, run_id: &str) {
     let ends_fast_forward = pending_fast_forward(run) == Some(target);
     add_transition(draft, run_id, Some(target), ends_fast_forward);
     draft.flush_buffer(run_id);
-    // The deadline is now the current time, which can be that of the row that woke the run.
+    // The deadline is now the current time, which may equal the time in the deadline row that has just woken the run.
+    // So make sure that the row is written again.
     draft.continue_later();
 }
 
@@ -188,7 +192,8 @@ pub(crate) fn info(skipping: &TimeSkipping, now: UnixNanos) -> TimeSkippingInfo 
     }
 }
 
-/// Handles `ReadFastForward`. The frontend does the waiting.
+/// Handles `ReadFastForward`: replies immediately with the state of the fast-forward. The frontend does the waiting for
+/// a long poll.
 pub(crate) fn read_fast_forward(draft: Draft<'_>, request: &PollWorkflowExecutionTimeSkippingRequest) -> Step {
     let run = match draft.find(request.workflow_execution.as_ref()) {
         Ok(run_id) => draft.run(&run_id),
@@ -222,7 +227,8 @@ fn awaits_retry(pending: &record::Activity) -> bool {
     pending.attempt > 1 && !pending.offered && !pending.paused && !activity::is_started(pending)
 }
 
-/// Returns the run's earliest deadline. It reads the rows, because [`Run::due`] lags behind during a step.
+/// Returns the run's earliest deadline. It reads the timers and activities themselves, because the index [`Run::due`]
+/// is updated only at the end of a step.
 fn next_deadline(run: &Run) -> Option<UnixNanos> {
     let timers = run.timers.iter().filter_map(|(_, timer)| timer.due.as_ref().map(nanos));
     let retries = run.activities.iter().filter_map(|(_, pending)| activity::due(pending));

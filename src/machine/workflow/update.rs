@@ -155,6 +155,7 @@ fn request_message<M: Name>(id: &str, request: &M, started_event_id: i64) -> Pro
             type_url,
             value: request.encode_to_vec(),
         }),
+        // The worker handles the update after the events that precede the task's started event.
         sequencing_id: Some(SequencingId::EventId(started_event_id - 1)),
     }
 }

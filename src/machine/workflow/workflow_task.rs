@@ -1,5 +1,7 @@
 //! The lifecycle of a workflow task: start, undoing a start, completion, failure and timeout.
 //!
+//! A *durable* start is one that has been persisted.
+//!
 //! # Contract
 //! | State | Trigger | Next state |
 //! |---|---|---|

@@ -3,6 +3,9 @@
 //! A blocker is something in a namespace that Temporal cannot import, such as a running activity. The shards find them,
 //! and the export job and its dry run pass them here. The export waits for a blocker that will end by itself, and fails
 //! otherwise.
+//!
+//! An export waits twice. During the *drain* it dispatches no new activity tasks, and waits for the running activities.
+//! During the *pause* client calls wait too, while the open runs are copied.
 
 use std::time::Duration;
 
@@ -14,9 +17,10 @@ use tokio::time::Instant;
 
 use super::{Error, Result};
 
-/// The most ids that a message names for one kind.
+/// The most entity ids that a message gives as examples of one kind of blocker.
 const EXAMPLES_MAX: usize = 5;
-/// A run takes four calls, and by default a frontend of Temporal accepts 2,400 a second.
+/// The shortest time in which a run can be copied. A copy takes four calls, and by default a Temporal frontend accepts
+/// 2,400 calls a second.
 const RUN_TIME_MIN: Duration = Duration::from_micros(4_000_000 / 2_400);
 /// The time per run with a small database, such as that of Temporal's development server.
 const RUN_TIME_SLOW: Duration = Duration::from_millis(40);
@@ -27,9 +31,9 @@ const ROUTING_BURST: usize = 10;
 /// database.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ExpectedPause {
-    /// At Temporal's default rate limit.
+    /// The pause if only Temporal's default rate limit slows the copy down.
     pub shortest: Duration,
-    /// With a small database.
+    /// The pause if Temporal has a small database.
     pub longest: Duration,
 }
 
@@ -42,7 +46,7 @@ pub(super) struct Lasting(Vec<(Blocker, Instant)>);
 enum Ends {
     /// Usually within moments, once no task is dispatched. [`Lasting`] finds the exceptions.
     Soon,
-    /// When application code finishes.
+    /// When application code finishes. The drain waits for these blockers.
     Later,
     Never,
     /// It is a blocker only under a further condition, which has its own check.
@@ -74,7 +78,8 @@ impl std::fmt::Display for ExpectedPause {
 }
 
 impl Lasting {
-    /// Takes the blockers that a scan has found. Activities that may be restarted do not count.
+    /// Replaces the tracked blockers with those that a scan has `found`. A blocker that was already tracked keeps its
+    /// start time. Running activities are not tracked with `--restart-activities`.
     pub fn update(&mut self, found: &[Blocker], options: Options, now: Instant) {
         let since = |blocker| {
             self.0
@@ -100,8 +105,9 @@ impl Lasting {
     }
 }
 
-/// Fails if withholding tasks would make an activity time out. At the Unix time `now`, in nanoseconds, the drain has at
-/// most `drain` left, and the pause at least `pause`. A running activity matters only if it is restarted.
+/// Fails if withholding tasks would make an activity time out. `now` is the Unix time in nanoseconds. `drain` is the
+/// longest that the drain can still take, and `pause` is the shortest that the pause will take. A running activity
+/// matters only if it is restarted.
 pub(super) fn check_deadlines(
     found: &[Blocker],
     options: Options,
@@ -127,7 +133,8 @@ pub(super) fn of_running_work(found: &[Blocker]) -> Option<String> {
     })
 }
 
-/// Describes the schedules that cannot move if Temporal creates CHASM schedules.
+/// Describes the schedules that cannot be exported if Temporal runs new schedules on its newer CHASM scheduler, because
+/// they have jitter.
 pub(super) fn of_jitter(found: &[Blocker]) -> Option<String> {
     describe(found, |kind| kind == Kind::ScheduleWithJitter)
 }
@@ -141,7 +148,7 @@ pub(super) fn check_permanent(found: &[Blocker], options: Options) -> Result<()>
 }
 
 /// Describes the blockers that must end before applications are paused, or returns `None` if the drain is complete.
-/// Fails if one is permanent, or if they have outlasted the drain's `time_left`.
+/// Fails if a blocker is permanent, or if some remain when the drain has no `time_left`.
 pub(super) fn of_drain(found: &[Blocker], options: Options, time_left: Duration) -> Result<Option<String>> {
     check_permanent(found, options)?;
     let is_late = time_left.is_zero();
@@ -176,6 +183,7 @@ fn is_restarted(kind: Kind, options: Options) -> bool {
         || (options.restarts_run_timeouts && kind == Kind::RunTimeout)
 }
 
+/// Describes the blockers whose kind `matters`, in one sentence per kind. Returns `None` if there are none.
 fn describe(found: &[Blocker], matters: impl Fn(Kind) -> bool) -> Option<String> {
     let mut kinds: Vec<Kind> = found.iter().map(Blocker::kind).filter(|kind| matters(*kind)).collect();
     kinds.sort_unstable();
@@ -191,6 +199,7 @@ fn describe(found: &[Blocker], matters: impl Fn(Kind) -> bool) -> Option<String>
     Some(kinds.into_iter().map(sentence).collect::<Vec<_>>().join(". Also, ")).filter(|text| !text.is_empty())
 }
 
+/// Returns when a kind of blocker ends, a description of the problem, and its remedy.
 fn explain(kind: Kind) -> (Ends, &'static str, &'static str) {
     match kind {
         Kind::RunningActivity => (

@@ -1,5 +1,7 @@
 //! Runs the checks of an export for `bristlecone migrate export --dry-run`, without changing anything in this cluster
 //! or in Temporal.
+//!
+//! The *pause* is the time for which an export makes client calls wait. The admin service calls this module.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +22,8 @@ use crate::temporal::Client;
 
 /// An activity, a workflow task or a message that lasts this long is reported.
 const SAMPLE_TIME: Duration = Duration::from_secs(2);
-/// How long closed runs are checked. The export itself checks the others before it delays any call.
+/// How long a dry run spends on checking closed runs. The export itself checks the remaining runs before it delays any
+/// call.
 const CLOSED_RUNS_TIME: Duration = Duration::from_secs(5);
 
 /// Returns the blockers of an export, what it would wait for, and its expected pause.
@@ -42,7 +45,7 @@ async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Op
     let scan = |part| ctx.scanner.scan_runs(id, part, &start, deadline());
     let (count, pause) = ctx.expected_pause(id).await?;
     let fits = blockers::check_copy_time(count, pause.shortest, pause_max(options));
-    // The search for blockers reads every open run in one call.
+    // The search for blockers reads every open run in one call, so skip it if there are too many runs to export anyway.
     let found = if fits.is_ok() {
         scan(Part::Blockers).await?.blockers
     } else {
@@ -96,7 +99,7 @@ async fn check(ctx: &Context, client: Client, namespace: &Namespace, options: Op
     Ok(findings)
 }
 
-/// Checks the closed runs, oldest first. Returns whether there was time for all.
+/// Checks the closed runs, oldest first. Returns whether all of them were checked within `CLOSED_RUNS_TIME`.
 async fn check_closed_runs(ctx: &Context, namespace: &Namespace, options: Options) -> Result<bool> {
     let mut cursors = BTreeMap::<u32, Cursor>::new();
     let began = Instant::now();

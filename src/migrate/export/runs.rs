@@ -1,4 +1,6 @@
-//! Copies the runs of an export with Temporal's `ImportWorkflowExecution`, and reads each run back to compare it.
+//! Copies the runs of an export with Temporal's `ImportWorkflowExecution`, and reads each run back to compare it. The
+//! export job calls this for closed runs while applications keep running, and for open runs once the namespace is held.
+//! A *task id* is the `task_id` field of a history event, and a *batch* is an event batch.
 //!
 //! # Contract
 //! The runs of a workflow id are imported one at a time, oldest first, and each gets higher task ids than the one
@@ -38,7 +40,7 @@ use super::{Error, Export, Result, deadline, settings};
 use crate::temporal::ADMIN_SERVICE;
 use crate::temporal::errors::is_invalid_search_attribute;
 
-/// Enough to reach Temporal's default rate limit if a call takes 25 ms.
+/// How many runs are copied at a time. This is enough to reach Temporal's default rate limit if a call takes 25 ms.
 pub(super) const CONCURRENT_COPIES: usize = 64;
 /// A copy holds about one page of events, in up to three forms. This limits the concurrent copies of runs that may be
 /// larger than `SMALL_RUN_BYTES`.
@@ -63,7 +65,8 @@ const OPTION_PATHS: [&str; 9] = [
 ];
 
 impl Export<'_> {
-    /// Copies the next few closed runs of each slot. Returns whether there were at most `few`, and no slot has more.
+    /// Copies the next few closed runs of each slot. Returns whether the export has caught up: the scan found at most
+    /// `few` runs, and no slot filled its page.
     pub(super) async fn copy_closed_runs(&self, few: usize) -> Result<bool> {
         let cursors = self.state.lock().closed.clone();
         let runs = self
@@ -80,7 +83,8 @@ impl Export<'_> {
 
     /// Copies all open runs and schedules. The namespace must be held.
     pub(super) async fn copy_open_runs(&self) -> Result<()> {
-        // A schedule starts workflows as soon as it exists, and one of them could take the id of an open run.
+        // A schedule starts workflows as soon as it exists, and one of them could take the workflow id of an open run.
+        // So copy all runs first, and then the schedules.
         for is_schedule in [false, true] {
             let mut cursors: BTreeMap<u32, Cursor> = BTreeMap::new();
             loop {
@@ -105,7 +109,7 @@ impl Export<'_> {
                 self.copy_all(runs, Part::Open).await?;
             }
             // Timers run in Temporal as soon as a run is imported. If a run timed out before its parent or child was
-            // imported, that relative was never notified.
+            // imported, that relative was never notified, so the export must fail.
             let earliest = self.state.lock().family_timeout.take();
             if let Some((_, workflow_id)) = earliest.filter(|(time, _)| *time <= self.ctx.clock.wall()) {
                 let reason =
@@ -188,6 +192,7 @@ impl Export<'_> {
             workflow_id: run.encoded_id.clone(),
             run_id: run.run_id.clone(),
         };
+        // An empty run id selects the workflow's current run in Temporal.
         let latest = self
             .last_task_id(&WorkflowExecution {
                 run_id: String::new(),
@@ -195,6 +200,7 @@ impl Export<'_> {
             })
             .await?;
         let exists = latest.is_some() && self.last_task_id(&execution).await?.is_some();
+        // A run that Temporal already has is only compared. A new run gets task ids above those of the current run.
         let after = if exists { None } else { Some(latest.unwrap_or(0)) };
 
         let mut permit = self.large_copies.acquire().await.ok();
@@ -245,8 +251,9 @@ impl Export<'_> {
         }))
     }
 
-    /// Reads a run, and imports it with task ids above `after`, unless that is `None`. Returns a digest of each event,
-    /// or `None` if the run has been deleted here. Releases the `permit` if the run is small.
+    /// Reads a run from this cluster, and imports it into Temporal with task ids above `after`. If `after` is `None`,
+    /// the run is only read. Returns a digest of each event, or `None` if the run has been deleted in this cluster.
+    /// Releases the `permit` if the run is small.
     async fn import(
         &self,
         run: &Run,
@@ -267,6 +274,7 @@ impl Export<'_> {
         let mut digests = Vec::new();
         let mut first = 1;
         let end = run.next_event_id;
+        // The last page has a `next_event_id` of 0.
         while first != 0 {
             let read = self.ctx.history.read_events(
                 &entity,
@@ -303,7 +311,7 @@ impl Export<'_> {
         }
         if digests.len() as i64 != end - 1 {
             return Err(Error::Transient(format!(
-                "only {} of its {} events could be read",
+                "only {} of its {} events could be read from this cluster",
                 digests.len(),
                 end - 1
             )));
@@ -316,6 +324,8 @@ impl Export<'_> {
         Ok(Some(digests))
     }
 
+    /// Rewrites an event batch for Temporal, and appends the digest of each event to `digests`. Failover versions
+    /// become 0, as in any namespace that is not global.
     fn convert(&self, batch: Bytes, after_task_id: i64, digests: &mut Vec<u64>) -> Result<Bytes> {
         let corrupt = |error| Error::Permanent(format!("its history is corrupt ({error}); delete it"));
         let mut history = History::decode(batch).map_err(corrupt)?;
@@ -352,7 +362,8 @@ impl Export<'_> {
         Ok(())
     }
 
-    /// Reads a history back. Temporal may have added events to an open run by itself, such as a fired timer.
+    /// Reads a history back from Temporal, and fails unless its events match `digests`. An open run may have further
+    /// events that Temporal added by itself, such as a fired timer.
     async fn compare(&self, execution: &WorkflowExecution, digests: &[u64], part: Part) -> Result<()> {
         let differs = |problem: String| {
             let name = self.target.name();
@@ -431,7 +442,7 @@ impl Export<'_> {
                 activity: Some(api::update_activity_options_request::Activity::Id(id.clone())),
                 restore_original: false,
             };
-            // The activity may have timed out since the import.
+            // The activity may have timed out since the import, so ignore `NOT_FOUND`.
             if_found(self.target.workflow::<()>("UpdateActivityOptions", &update).await)?;
         }
         if activity.paused {
@@ -449,8 +460,8 @@ impl Export<'_> {
     }
 }
 
-/// Returns whether Temporal would keep a closed run at the Unix time `now`, in nanoseconds. Fails if it cannot import
-/// the run, or would delete one that this cluster keeps for longer.
+/// Returns whether Temporal would keep a closed run at the Unix time `now`, in nanoseconds. Fails if Temporal cannot
+/// import the run, or would delete a run that this cluster keeps for longer.
 pub(super) fn is_kept(run: &Run, namespace: &record::Namespace, options: Options, now: i64) -> Result<bool> {
     if run.skips_time {
         return Err(Error::Permanent(
@@ -459,6 +470,7 @@ pub(super) fn is_kept(run: &Run, namespace: &record::Namespace, options: Options
     }
     let retention = duration_nanos(Some(&settings::retention(namespace)));
     let lasts = |since: i64, period: i64| since.saturating_add(period.saturating_sub(RETENTION_MARGIN)) >= now;
+    // After the retention is shortened, the former retention still applies here during a grace period.
     let grace = namespace
         .retention_grace
         .as_ref()

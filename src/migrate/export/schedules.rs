@@ -1,15 +1,18 @@
 //! Recreates an exported schedule in Temporal, in such a way that the action for each scheduled time runs exactly once.
+//! The export job calls this while the namespace is held. A *CHASM schedule* is one that runs on Temporal's newer
+//! scheduler, instead of in a system workflow.
 //!
 //! # Contract
-//! This cluster has handled the scheduled times up to `processed`, and the new schedule handles those after its
-//! creation. A backfill covers the times in between, and the actions that were buffered here. A buffered action whose
-//! time does not match the spec is triggered instead. Every request is idempotent.
+//! This cluster has handled the scheduled times up to `ScheduleHead.processed`, and the new schedule handles those
+//! after its creation. A backfill covers the times in between, and the actions that were buffered in this cluster. A
+//! buffered action whose time does not match the spec is triggered instead. Every request is idempotent.
 //!
 //! Jitter is added only after that backfill. Otherwise Temporal would run an action twice if it is due before the
 //! creation, but delayed until after it.
 
 use bristlecone_machine::schedule::{MOVE_DELAY_MAX, automatic_starts_max, complete_ranges};
 use bristlecone_proto::EntityKind;
+use bristlecone_proto::Required;
 use bristlecone_proto::record::{Schedule, ScheduleBuffered, ScheduleHead};
 use bristlecone_proto::temporal::api::common::v1::{WorkflowExecution, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::ScheduleOverlapPolicy;
@@ -29,11 +32,14 @@ use super::{Error, Export, Result, blockers};
 use crate::source::as_scheduler;
 use crate::temporal::errors::is_stale_conflict_token;
 
-/// Temporal handles all times of a patch in one step if there are fewer than ten.
+/// The most scheduled times in one `PatchSchedule` call. Temporal handles all of them in one step if there are fewer
+/// than ten.
 const TIMES_PER_PATCH: usize = 9;
-/// The notes of a schedule until the update that gives it its jitter, its remaining actions and its own notes.
+/// The placeholder notes of a new schedule. They stay until the final update gives the schedule its jitter, its
+/// remaining actions and its own notes.
 const UNFINISHED: &str = "Being exported from Bristlecone";
-/// The id of a schedule without times, which shows what kind of schedules Temporal creates.
+/// The id of a temporary schedule that never runs. The export creates it to learn whether Temporal creates CHASM
+/// schedules.
 pub(super) const PROBE_ID: &str = "bristlecone-export-probe";
 
 impl Export<'_> {
@@ -83,16 +89,18 @@ impl Export<'_> {
         }
     }
 
+    /// Creates the schedule in Temporal, and runs the actions that were buffered or became due during the move.
     pub(super) async fn copy_schedule(&self, definition: &Schedule, head: &ScheduleHead) -> Result<()> {
         let id = &definition.schedule_id;
-        let state = head.state.clone().unwrap_or_default();
+        let state = head.state.clone().required("ScheduleHead.state")?;
         let needs_update = state.limited_actions || jitter(definition) > 0;
         let notes = if needs_update {
             UNFINISHED.to_owned()
         } else {
             state.notes.clone()
         };
-        // Temporal runs a backfill whatever the schedule's state, and does not count it against the limit.
+        // Temporal runs a backfill whatever the schedule's state, and does not count it against the remaining actions.
+        // So limit the automatic actions here, and deduct them ourselves.
         let policy = definition.policies.unwrap_or_default().overlap_policy();
         let allowed = automatic_starts_max(policy, &state, &schedule::ScheduleInfo::default());
         let mut automatic = 0;
@@ -143,7 +151,7 @@ impl Export<'_> {
                 "the schedule that was read back from Temporal differs from the original".into(),
             ));
         }
-        // During a gradual rollout, the kind depends on the id.
+        // While Temporal rolls out CHASM gradually, a schedule's id decides which scheduler it gets, so check each one.
         if jitter(definition) > 0 && !state.paused && self.is_chasm(id).await? {
             let problem = "it has jitter, and would skip its next time as a CHASM schedule";
             let remedy = "turn off history.enableCHASMSchedulerCreation in Temporal, or remove the jitter";
@@ -157,7 +165,8 @@ impl Export<'_> {
         let mut missed = self.missed_times(definition, head, created).await?;
         missed.truncate(allowed.saturating_sub(automatic));
         if !needs_update || is_unfinished(&described) {
-            // The missed times are due together, so the schedule's own policy would drop all but one or two.
+            // The missed times are due together, so the schedule's own policy would drop all but one or two. Buffer
+            // them all instead, unless the schedule was already skipping or buffering actions.
             let runs_in_turn =
                 policy != ScheduleOverlapPolicy::AllowAll && head.skipped_actions == 0 && buffered.is_empty();
             let for_missed = if runs_in_turn {
@@ -176,11 +185,12 @@ impl Export<'_> {
                 .enumerate()
             {
                 self.patch(id, &format!("times {number}"), patch).await?;
-                // This returns once the patch has been applied.
+                // `DescribeSchedule` returns only after the patch has been applied, which keeps the patches in order.
                 described = self.describe_schedule(id).await?;
             }
         }
-        // The update has no effect if the schedule has taken an action since it was read.
+        // The update has no effect if the schedule has taken an action since it was read, so repeat it until the
+        // placeholder notes are gone.
         while needs_update && is_unfinished(&described) {
             let left = described
                 .schedule
@@ -210,7 +220,7 @@ impl Export<'_> {
             described = self.describe_schedule(id).await?;
         }
         if !head.backfills.is_empty() {
-            // Here a backfill excludes its start time.
+            // In this cluster a backfill excludes its start time, so Temporal's backfill starts a millisecond later.
             let unfinished = head.backfills.iter().map(|backfill| BackfillRequest {
                 start_time: backfill
                     .start_time
@@ -248,7 +258,7 @@ impl Export<'_> {
         let earliest = created
             .saturating_sub(window.max(MOVE_DELAY_MAX))
             .max(head.update_time.as_ref().map_or(0, nanos));
-        // Jitter may have delayed a time that was due before that.
+        // Jitter may have delayed a time that was due before `earliest`, so look further back by the jitter.
         let after = earliest
             .saturating_sub(jitter(definition))
             .max(head.processed.as_ref().map_or(created, nanos));
@@ -362,7 +372,8 @@ impl Export<'_> {
         self.target.send("PatchSchedule", &request).await
     }
 
-    /// Returns an id that is the same whenever a step is repeated.
+    /// Returns a request id that is the same whenever a step is repeated, so that Temporal can recognize the
+    /// repetition.
     fn request_id(&self, id: &str, step: &str) -> String {
         let seed = format!("{}/{id}/{step}", self.rename.to_id);
         uuid::Builder::from_random_bytes(xxh3_128(seed.as_bytes()).to_be_bytes())
@@ -383,7 +394,8 @@ fn is_unfinished(described: &api::DescribeScheduleResponse) -> bool {
         .is_some_and(|state| state.notes == UNFINISHED)
 }
 
-/// Compares the spec, the action and the pause. Other fields may differ, because each server fills in its own defaults.
+/// Compares the spec, the action and whether the schedule is paused. Other fields may differ, because each server fills
+/// in its own defaults.
 fn is_equivalent(ours: &schedule::Schedule, theirs: &schedule::Schedule) -> bool {
     let compared_fields = |schedule: &schedule::Schedule| {
         let start = schedule.action.clone().and_then(|action| action.action).map(|action| {

@@ -1,5 +1,8 @@
 //! Copies an exported namespace's settings to Temporal, along with its worker deployments and the limits of its task
 //! queues.
+//!
+//! The export job calls this. *Routing* is what decides where and how fast tasks are dispatched: workflow rules, worker
+//! deployments and task queue settings. It is copied while the namespace is held.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,16 +33,18 @@ use super::{Error, Export, Result};
 use crate::temporal::OPERATOR_SERVICE;
 use crate::temporal::errors::is_duplicate_rule;
 
-/// The identity in requests.
+/// The `identity` that the export's requests give to Temporal.
 pub(super) const IDENTITY: &str = "bristlecone";
 /// Temporal's shortest retention, in nanoseconds.
 const RETENTION_MIN: i64 = 3_600_000_000_000;
 /// The task queue on which Temporal's worker service runs a namespace's schedules and worker deployments.
 const SYSTEM_QUEUE: &str = "temporal-sys-per-ns-tq";
-/// By default, Temporal's services reload namespaces every two seconds.
+/// How long to wait after a change of the namespace. By default, Temporal's services reload namespaces every two
+/// seconds.
 const RELOAD_TIME: Duration = Duration::from_secs(3);
 
-/// Returns the namespace's longest retention, because Temporal has a single retention for all outcomes.
+/// Returns the namespace's longest retention, because Temporal has a single retention for all closed runs, while this
+/// cluster can have one for each close status.
 pub(super) fn retention(namespace: &Namespace) -> prost_types::Duration {
     let own = duration_nanos(namespace.retention.as_ref()).max(RETENTION_MIN);
     duration(retention::of_data(&namespace.data).into_values().fold(own, i64::max))
@@ -64,7 +69,7 @@ impl Export<'_> {
             .await
             .map_err(|error| error.about("the search attributes"))?;
         if is_live {
-            // Lets Temporal's other services reload the namespace. Only the frontend's cache can be checked.
+            // Only the frontend's cache can be checked, so give Temporal's other services time to reload the namespace.
             sleep(RELOAD_TIME).await;
         }
         self.retry(|| self.check_search_attributes(&namespace)).await?;
@@ -156,8 +161,8 @@ impl Export<'_> {
         }
     }
 
-    /// Copies the versions that are current, ramping or draining. Temporal registers the others when their workers
-    /// poll.
+    /// Copies the versions that are current, ramping or draining. Temporal registers the other versions when their
+    /// workers poll.
     async fn copy_deployment(&self, deployment: &DeploymentEntry) -> Result<()> {
         let name = &deployment.record.name;
         let manager = &deployment.record.manager_identity;
@@ -169,7 +174,8 @@ impl Export<'_> {
         let (in_use, idle): (Vec<_>, Vec<_>) = deployment
             .versions()
             .partition(|entry| matches!(entry.info.status(), Current | Ramping | Draining));
-        // A version drains only if it has been current. Otherwise it would seem safe to stop its workers.
+        // Temporal shows a version as draining only if it has been current. So make each draining version current in
+        // turn, and the real current version last. Otherwise it would seem safe to stop their workers.
         let draining = in_use.iter().filter(|entry| entry.info.status() == Draining);
         let mut current_in_turn: Vec<String> = draining.map(|entry| entry.version.build_id.clone()).collect();
         if routing.current_deployment_version.is_some() || !current_in_turn.is_empty() {
@@ -238,7 +244,8 @@ impl Export<'_> {
         Ok(())
     }
 
-    /// Sends a change of routing until it is accepted. By default, Temporal accepts one a second after the first ten.
+    /// Sends a change of routing until it is accepted. By default, Temporal accepts one change a second after the first
+    /// ten.
     async fn change(&self, subject: &str, method: &str, request: &impl Message) -> Result<()> {
         self.retry(|| async {
             self.target
@@ -298,7 +305,7 @@ impl Export<'_> {
                 Some(theirs) if theirs == kind => {}
                 Some(_) => {
                     return Err(Error::Permanent(format!(
-                        "{name} has another type in Temporal; remove it there"
+                        "{name} has another type in Temporal; remove it there, and export again"
                     )));
                 }
                 None => missing.extend([(name.clone(), *kind)]),

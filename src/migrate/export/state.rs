@@ -1,5 +1,8 @@
 //! The in-memory state of a running export. Its position is saved with each progress report, so that the next
 //! metadata leader can continue from there.
+//!
+//! The *pause* is the time in which client calls wait for the export. The *first pass* copies the closed runs before
+//! applications are affected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,13 +25,13 @@ pub(super) struct State {
     /// By slot: how far the closed runs have been copied.
     pub closed: BTreeMap<u32, Cursor>,
     pub progress: Progress,
-    /// The blockers that the latest check has found.
+    /// A description of the blockers that the latest check has found.
     pub blockers: Option<String>,
     /// The notes for the operator, by subject.
     pub notes: BTreeMap<String, Note>,
     /// The settings that were last copied to Temporal.
     pub copied_settings: Option<Namespace>,
-    /// The earliest time at which a copied run with open relatives times out, and its workflow id.
+    /// The earliest time at which a copied run with an open parent or child times out, and its workflow id.
     pub family_timeout: Option<(i64, String)>,
     /// The run count and the notes from before the first open run was copied. Every attempt at copying the open runs
     /// starts from these values.
@@ -70,8 +73,9 @@ impl State {
         }
     }
 
-    /// Returns the next phase of a pause that has `found` blockers. If a blocker has lasted too long, the export
-    /// returns to `ExportCopying`, so that clients are served until the blocker ends.
+    /// Returns the next phase when the pause is waiting for the blockers in `found`, which `reason` describes. If a
+    /// blocker has lasted too long, the export returns to `ExportCopying`, so that clients are served until the blocker
+    /// ends. That happens at most `RELEASES_MAX` times.
     pub fn keep_waiting(
         &mut self,
         found: &[blockers::Blocker],
@@ -112,7 +116,7 @@ impl State {
         };
         let time = |slot| self.closed.get(&slot).map_or(0, |cursor| cursor.time);
         // Only each cursor's time is saved, because its run ids would make the record too large. The next leader
-        // compares and counts those runs again.
+        // compares and counts those runs again, so they are subtracted from the saved count.
         let repeated = self.closed.values().map(|cursor| cursor.run_ids.len() as u64).sum();
         self.progress.export_position = Some(ExportPosition {
             copied_before: (0..=*last).map(time).collect(),

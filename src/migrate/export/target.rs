@@ -28,23 +28,23 @@ pub(super) const STAGE_KEY: &str = "bristlecone.export";
 /// What the copy in Temporal contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// It has only closed runs, which never change, so a later export can use them.
+    /// The copy has only closed runs, which never change, so a later export can use them.
     Closed,
-    /// It may have open runs and schedules, which are outdated as soon as this cluster resumes.
+    /// The copy may have open runs and schedules, which are outdated as soon as this cluster resumes.
     Open,
-    /// It has everything, and may have been handed over.
+    /// The copy has everything, and Temporal may already own the namespace.
     Complete,
 }
 
 /// Makes the calls of one export.
 pub(super) struct Target {
     client: Client,
-    /// The id of the namespace that is exported.
+    /// The id that the exported namespace has in this cluster.
     origin: String,
 }
 
-/// Checks that Temporal accepts imports, and creates the namespace of `client` if it does not exist. An existing one
-/// must be empty, except for the closed runs of an earlier export. Returns its id.
+/// Checks that Temporal accepts imports, and creates the namespace of `client` if it does not exist. An existing
+/// namespace must be empty, except for the closed runs of an earlier export. Returns the namespace's id in Temporal.
 ///
 /// # Errors
 /// `FAILED_PRECONDITION` with the remedy, or `UNAVAILABLE` if Temporal does not respond.
@@ -107,8 +107,9 @@ impl Target {
         Ok(self.workflow::<()>(method, request).await?)
     }
 
-    /// Calls a method. Temporal's services cache namespaces, so a failure that is about the namespace is `UNAVAILABLE`.
-    /// Only [`Self::stage`] can tell that it is gone.
+    /// Calls a method. Temporal's services cache namespaces, so an error that says that the namespace is missing or
+    /// unusable may be stale, and is returned as `UNAVAILABLE`. Only [`Self::stage`] can tell that the namespace is
+    /// really gone.
     pub(super) async fn call<R: Message + Default>(
         &self,
         service: &str,
@@ -123,7 +124,8 @@ impl Target {
         }
     }
 
-    /// Returns the stage of the namespace, or `None` unless it has the id `id` and is a copy of the exported one.
+    /// Returns the stage of the namespace in Temporal. Returns `None` if that namespace is missing, does not have the
+    /// id `id`, or is not a copy of the exported namespace.
     pub(super) async fn stage(&self, id: &str) -> Result<Option<Stage>> {
         Ok(self
             .describe()
@@ -133,10 +135,10 @@ impl Target {
     }
 
     /// Checks that Temporal's frontend resolves the namespace's name to `id`. Its cache may still hold a deleted
-    /// namespace of that name, and imports would go there. A task token makes it load a namespace by id, and compare
-    /// the two.
+    /// namespace of that name, and imports would go there. A request with a task token makes the frontend load the
+    /// token's namespace by id, and compare it with the namespace that the request names.
     pub(super) async fn refresh_namespace_cache(&self, id: &str) -> Result<()> {
-        // The id is the first field of a token. This one names no task, so the call has no effect.
+        // The namespace id is the first field of a task token. This token names no task, so the call has no effect.
         let task_token = prost::Message::encode_to_vec(&id.to_owned()).into();
         let probe = api::RecordActivityTaskHeartbeatRequest {
             namespace: self.name(),
@@ -188,7 +190,8 @@ impl Target {
         self.send("UpdateNamespace", &update).await
     }
 
-    /// Deletes the namespace with the id `id` if it is in the stage [`Stage::Open`]. Returns what remains.
+    /// Deletes the namespace with the id `id` if it is in the stage [`Stage::Open`]. Returns the stage of the copy that
+    /// remains, or `None` if no copy remains.
     pub(super) async fn delete_if_unfinished(&self, id: &str) -> Result<Option<Stage>> {
         let stage = self.stage(id).await?;
         if stage != Some(Stage::Open) {
@@ -213,7 +216,8 @@ impl Target {
             self.send("RegisterNamespace", &request).await?;
             let missing = || Error::Transient("Temporal does not show the new namespace yet".into());
             let id = self.describe().await?.ok_or_else(missing)?.id;
-            // Otherwise Temporal's own worker for it may poll a deleted namespace of that name for a minute.
+            // Without this refresh, Temporal's system worker may keep polling a deleted namespace of the same name for
+            // a minute. Errors are ignored, because they only cause that delay.
             drop(self.refresh_namespace_cache(&id).await);
             return Ok(id);
         };

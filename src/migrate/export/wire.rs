@@ -4,7 +4,7 @@ use bristlecone_proto::impl_message;
 use bristlecone_proto::temporal::api::common::v1::{DataBlob, WorkflowExecution};
 use bytes::Bytes;
 
-/// Adds events to an import. One with a token and no batches commits it.
+/// Adds events to an import. A request with a token and no batches commits it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ImportRequest {
     /// The namespace's name.
@@ -27,7 +27,7 @@ pub struct ImportRequest {
 /// The response to an [`ImportRequest`].
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ImportResponse {
-    /// The run's state so far.
+    /// The run's state so far. The next request must send it back.
     #[prost(bytes = "bytes", tag = "1")]
     pub token: Bytes,
 }
@@ -37,7 +37,7 @@ impl_message!(ImportRequest, ImportResponse);
 /// The failover versions of a history.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct VersionHistory {
-    /// One for each version.
+    /// One item for each failover version.
     #[prost(message, repeated, tag = "2")]
     pub items: Vec<VersionHistoryItem>,
 }

@@ -1,7 +1,11 @@
 //! The *copier*, which keeps the copy of a migrating namespace up to date.
 //!
-//! An entity gets a *dirty marker* when it may have changed in Temporal, for example because the migration proxy
-//! forwarded a write to it. In each *pass*, the copier lists the markers and copies their entities again.
+//! An entity gets a dirty marker when it may have changed in Temporal, for example because the migration proxy
+//! forwarded a write to it. In each *pass*, the copier lists the markers and copies their entities again. The
+//! migration's `Session` runs the passes, on the metadata leader.
+//!
+//! An unsettled copy must be read again later. A run is *refused* if it cannot be migrated until the operator acts.
+//! Near the end of a cutover, the *seal* stops the shards from accepting markers from the proxy.
 //!
 //! # Contract
 //! The copier reads an entity's marker before it reads Temporal, and clears the marker only if the marker has not
@@ -36,13 +40,14 @@ use crate::source::{self, Metadata, Relative, Run};
 /// The pause between two passes, so that one copy covers several changes of a busy workflow.
 const PASS_PAUSE: Duration = Duration::from_millis(500);
 const PAGE_SIZE: u32 = 500;
-/// The backlog is counted up to this number in each shard.
+/// The backlog, which is the number of dirty markers, is counted up to this number in each shard.
 const COUNT_MAX: u64 = 10_000;
-/// The entities that are copied at a time during a cutover.
+/// How many entities an urgent pass, such as that of a cutover, copies at a time.
 pub(super) const URGENT_CONCURRENCY: usize = 48;
 /// The next copy of a run is deferred by a second for each MiB of its history, up to this many seconds.
 const LARGE_DELAY_SECONDS_MAX: u64 = 30;
-/// The next copy of a run is deferred for this long if reading it has disturbed its queries and updates.
+/// The next copy of a run is deferred for this long if reading the run evicted it from Temporal's cache, which restarts
+/// its pending queries and updates.
 const EVICTION_DELAY: Duration = Duration::from_secs(10);
 const DEFERRALS_MAX: usize = 10_000;
 
@@ -50,7 +55,7 @@ const DEFERRALS_MAX: usize = 10_000;
 #[derive(Debug, Clone)]
 pub(super) struct Deferral {
     until: Instant,
-    /// The outcome of its last copy, which each pass reports meanwhile.
+    /// The outcome of the entity's last copy. Each pass reports this outcome until the deferral ends.
     outcome: Result<Copied>,
 }
 
@@ -66,7 +71,7 @@ pub(super) enum Urgency {
 /// The result of one pass over the dirty markers.
 #[derive(Debug, Default)]
 pub(super) struct Pass {
-    /// The number of markers that it found.
+    /// The number of markers that the pass found.
     pub markers: usize,
     /// Why one of the markers remains, although a later pass may clear it.
     pub blocker: Option<String>,
@@ -82,13 +87,13 @@ pub(super) struct Pass {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Copied {
     pub unsettled: Option<Unsettled>,
-    /// The runs that cannot move, by their ids.
+    /// The id of each refused run, and its refusal.
     pub refusals: Vec<(String, Error)>,
     /// The runs that need no further copy.
     pub finished_run_ids: BTreeSet<String>,
     /// The size of the largest history that was read.
     pub history_bytes: u64,
-    /// Reading it has evicted an open run from Temporal's cache.
+    /// Reading the entity has evicted an open run from Temporal's cache.
     pub has_evicted: bool,
 }
 
@@ -148,13 +153,14 @@ impl Session<'_> {
         self.progress.lock().refused = std::mem::take(&mut pass.refused);
         self.record_outcome(Operation::Copy, pass.failure.as_ref());
         if pass.failure.is_some() {
-            // A run may use a search attribute that is newer than the settings.
+            // Reread the settings, because the failed run may use a search attribute that was added since.
             Box::pin(self.refresh()).await?;
         }
         Ok(pass)
     }
 
-    /// Copies a dirty entity, unless it is deferred. Returns its subject and the outcome.
+    /// Copies a dirty entity, unless it is deferred. Returns the entity's name as `subject` formats it, and the
+    /// outcome.
     async fn copy_dirty(&self, item: Item) -> (String, Result<Copied>) {
         let (kind, business_id) = EntityKind::decode(&item.encoded_id);
         let entity = self.entity(kind, business_id);
@@ -212,8 +218,9 @@ impl Session<'_> {
     }
 
     /// Copies a schedule, or a workflow's current run and the `named` ones. `marker_counter` is the counter of the
-    /// dirty marker that the caller has read. It is 0 if the caller has read none, and will add one unless the outcome
-    /// is complete. `seen` is what the copy has of the first named run.
+    /// dirty marker that the caller has read. It is 0 if the caller has read no marker, and that caller must then add a
+    /// marker unless the outcome is complete. `seen` is the import progress of the first named run, if the caller has
+    /// already read it.
     pub async fn copy(
         &self,
         entity: &EntityId,
@@ -224,6 +231,7 @@ impl Session<'_> {
         match entity.kind() {
             EntityKind::Workflow => {
                 let id = entity.business_id();
+                // Markers on workflow ids with special prefixes stand for a deployment, a task queue or a deletion.
                 let deployment = id.strip_prefix(DEPLOYMENT_MARKER_PREFIX).map(Metadata::Deployment);
                 // A real workflow may have an id with such a prefix, so the id is also copied as a workflow.
                 if let Some(part) = deployment.or(id.strip_prefix(QUEUE_MARKER_PREFIX).map(Metadata::Queue)) {
@@ -246,7 +254,7 @@ impl Session<'_> {
             EntityKind::Schedule => Box::pin(self.copy_schedule(entity, marker_counter)).await,
             EntityKind::Activity | EntityKind::NexusOperation => Err(Error::Refused {
                 subject: subject(entity),
-                message: "a standalone execution cannot move".into(),
+                message: "standalone activities and Nexus operations cannot be migrated".into(),
             }),
         }
     }
@@ -256,13 +264,14 @@ impl Session<'_> {
     async fn copy_deletion(&self, workflow_id: &str, run_ids: &[String]) -> Result<bool> {
         let source = self.source().await?;
         let entity = self.entity(EntityKind::Workflow, workflow_id);
-        if self.inspect(&entity, "").await?.dirty_marker.is_some() {
+        if self.inspect(&entity, source::CURRENT_RUN).await?.dirty_marker.is_some() {
             return Ok(false);
         }
         for run_id in run_ids {
             if self.migration().phase() != Phase::Sealed && source.read_run(workflow_id, run_id).await?.is_some() {
                 return Ok(false);
             }
+            // The counter is 0 because the workflow itself has no dirty marker.
             self.ctx.router.remove_copy(&entity, run_id, 0).await?;
         }
         Ok(true)
@@ -309,7 +318,8 @@ impl Session<'_> {
         Ok(self.ctx.router.inspect_import(entity, run_id, call_deadline()).await?)
     }
 
-    /// Waits for the memory to read a run's history. A larger one is read in pages.
+    /// Waits until there is memory to read a run's history. A run reserves at most half of `HISTORY_KIB_MAX`, because a
+    /// larger history is read in pages.
     pub async fn memory_for(&self, run: &Run) -> Option<SemaphorePermit<'_>> {
         let kib = u32::try_from(run.history_bytes >> 10).unwrap_or(u32::MAX);
         self.memory.acquire_many(kib.min(HISTORY_KIB_MAX / 2)).await.ok()
@@ -317,7 +327,8 @@ impl Session<'_> {
 }
 
 impl Copied {
-    /// Returns the outcome for a cause that ends by itself, at the latest with the seal.
+    /// Returns an unsettled outcome whose cause ends by itself, at the latest with the seal. It never counts as a
+    /// stall.
     pub fn unsettled(reason: &str) -> Self {
         Self {
             unsettled: Some(Unsettled {
@@ -331,7 +342,7 @@ impl Copied {
     /// Returns the outcome of an import that the shard has rejected.
     pub fn rejected(subject: &str, rejection: Rejection) -> Result<Self> {
         match rejection.code {
-            // Another import came first.
+            // A concurrent import has changed the copy, so the entity must be read again.
             code::ABORTED => Ok(Self::unsettled(&rejection.message)),
             code::INVALID_ARGUMENT | code::FAILED_PRECONDITION | code::ALREADY_EXISTS => Err(Error::Refused {
                 subject: subject.to_owned(),
@@ -346,8 +357,8 @@ impl Copied {
         self.unsettled.is_none() && self.refusals.is_empty()
     }
 
-    /// Returns the runs that its dirty marker must name, if the copy began with the `named` ones. That includes the
-    /// current run if it remains, because another may follow it.
+    /// Returns the runs that the entity's dirty marker must still name. `named` are the runs that it named before the
+    /// copy. An unfinished current run is included, because a newer run may replace it as the current run.
     pub fn remaining(&self, mut named: Vec<String>) -> Vec<String> {
         named.retain(|id| !self.finished_run_ids.contains(id));
         let unsettled = self

@@ -1,5 +1,5 @@
 //! The *cutover*, which makes this cluster the owner of a namespace that it has been copying from Temporal. The session
-//! runs it after the operator has requested it and a sweep has compared both sides.
+//! runs it after the operator has requested it and a *sweep* (a pass over Temporal's listings) has compared both sides.
 //!
 //! An attempt pauses Temporal's schedules (`Preparing`), waits for forwarded polls to end (`Draining`), makes client
 //! writes wait (`Paused`), and stops the shards from accepting dirty markers from the migration proxy (`Sealed`). It
@@ -13,6 +13,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bristlecone_proto::Required;
 use bristlecone_proto::migration::{AskMigrationProxy, Migration, Phase};
 use bristlecone_proto::node::migration_change::{Advance, Kind};
 use bristlecone_proto::time::{duration_nanos, timestamp};
@@ -63,7 +64,7 @@ struct Attempt<'a> {
 struct QuietPeriod {
     /// The value of `--quiet-for`.
     length: Duration,
-    /// When the period began. It lasts until the commit.
+    /// When the period began, which is `length` before the cutover's sweep. The period lasts until the commit.
     since: UnixNanos,
     /// The operator has declared the direct workers stopped.
     ignores_workers: bool,
@@ -90,9 +91,11 @@ impl Session<'_> {
     /// it committed or never began.
     pub async fn cut_over(&self, compared: Compared) -> Result<Option<String>> {
         let Compared { request, began } = compared;
+        let pause_max = request.pause_max.required("Cutover.pause_max")?;
+        let quiet_length = request.quiet.required("Cutover.quiet")?;
         let quiet = QuietPeriod {
-            length: request.quiet.and_then(|time| time.try_into().ok()).unwrap_or_default(),
-            since: began.saturating_sub(duration_nanos(request.quiet.as_ref())),
+            length: quiet_length.try_into().unwrap_or(Duration::ZERO),
+            since: began.saturating_sub(duration_nanos(Some(&quiet_length))),
             ignores_workers: request.ignores_direct_workers,
         };
 
@@ -117,21 +120,18 @@ impl Session<'_> {
 
         self.advance(migration.attempt, Phase::Copying, Phase::Preparing, String::new())
             .await?;
-        let pause_max = request
-            .pause_max
-            .and_then(|time| time.try_into().ok())
-            .unwrap_or_default();
         let attempt = Attempt {
             session: self,
+            // Entering `Preparing` has incremented the attempt.
             number: migration.attempt + 1,
-            pause_max,
+            pause_max: pause_max.try_into().unwrap_or(Duration::ZERO),
             quiet,
         };
         Ok(attempt.run(began).await.err().map(|error| error.to_string()))
     }
 
-    /// Returns the migration to the phase `Copying`. `failure` is `None` if an earlier leader began the attempt. In
-    /// that case the cutover is tried again, up to [`ATTEMPTS_MAX`] times.
+    /// Returns the migration to the phase `Copying`. `failure` is why the attempt failed, or `None` if an earlier
+    /// leader began the attempt. In that case the cutover is tried again, up to [`ATTEMPTS_MAX`] times.
     pub async fn roll_back(&self, migration: &Migration, failure: Option<String>) -> Result<()> {
         let is_last = migration
             .cutover
@@ -188,8 +188,8 @@ impl Attempt<'_> {
     /// Runs from `Preparing` to the commit. `compared` is when the latest sweep began.
     async fn run(&self, compared: UnixNanos) -> Result<()> {
         let began = self.session.ctx.clock.wall();
-        // The timeouts only borrow their steps. Dropping a step clears the error that it recorded, and the timeout's
-        // message needs that error.
+        // Each timeout only borrows its step's future, so that the future outlives the timeout. Dropping the future
+        // clears the error that it recorded, and the timeout's message needs that error.
         {
             let mut prepare = Box::pin(self.prepare(compared));
             timeout_at(Instant::now() + PREPARE_TIMEOUT, &mut prepare)
@@ -220,7 +220,8 @@ impl Attempt<'_> {
         self.advance(Phase::Sealed, Phase::Watching).await
     }
 
-    /// Pauses the schedules, and copies until a pass is short enough for the pause.
+    /// Pauses the schedules, and copies until a pass over the dirty markers is empty or takes less than half of
+    /// `--max-pause`.
     async fn prepare(&self, compared: UnixNanos) -> Result<()> {
         let session = self.session;
         let since = compared.saturating_sub(LAG_NANOS_MAX);
@@ -231,7 +232,8 @@ impl Attempt<'_> {
         session.retry_forever(|| session.pass(Urgency::Urgent)).await;
         // A schedule remembers only its last ten runs, so find the earlier runs with a listing.
         self.copy_since(Listing::ScheduledSince, since).await;
-        // From here on, only dirty deployments are read, so the pause does not grow with their number.
+        // Copy all deployments, which the empty name selects. From here on, only dirty deployments are read, so the
+        // pause does not grow with the number of deployments.
         session
             .retry_forever(|| session.copy_metadata(Metadata::Deployment("")))
             .await;
@@ -288,7 +290,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Makes writes wait, seals the shards, and copies what is left. Keeps `delay` set to what it is waiting for.
+    /// Makes writes wait, seals the shards, and copies what is left. `prepared` is when this attempt began. Keeps
+    /// `delay` set to what the pause is waiting for.
     async fn pause(&self, prepared: UnixNanos, delay: &Mutex<Delay>) -> Result<()> {
         let session = self.session;
         self.advance(Phase::Draining, Phase::Paused).await?;
@@ -322,7 +325,7 @@ impl Attempt<'_> {
 
     async fn copy_until_clean(&self, delay: &Mutex<Delay>) -> Result<()> {
         // One empty listing is not enough. A deposed leader may add a marker in a shard that was already listed, and
-        // then clear one in a shard that was not.
+        // then clear a marker in a shard that was not listed yet. So wait for two empty listings in a row.
         let mut empty_listings = 0;
         while empty_listings < 2 {
             let outcome = self.session.pass(Urgency::Urgent).await;
@@ -342,7 +345,7 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    /// Waits until the running nodes have no forwarded polls, or no writes, in flight.
+    /// Waits until the running nodes have no forwarded calls of this kind in flight, or until `timeout` has passed.
     async fn await_calls(&self, calls: Calls, timeout: Duration) {
         let ask = AskMigrationProxy {
             namespace_id: self.session.id.clone(),

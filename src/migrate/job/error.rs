@@ -38,7 +38,8 @@ pub(super) enum Error {
     /// The job has met a condition that only the operator can end.
     #[error("{0}")]
     Permanent(String),
-    /// A run, a schedule or a setting cannot move until the operator acts. It is reported as a finding.
+    /// A run, a schedule or a setting cannot be migrated until the operator acts. It is reported as a *finding*, which
+    /// is an entry in `bristlecone migrate status`.
     #[error("{subject}: {message}")]
     Refused { subject: String, message: String },
 }
@@ -55,7 +56,8 @@ pub(super) struct Backoff {
 impl Error {
     /// Returns whether the same step may succeed later without the operator's help.
     pub fn is_transient(&self) -> bool {
-        // A run can be deleted while it is being read. The next attempt then sees that it is gone.
+        // A run can be deleted while it is being read. So `NOT_FOUND` is retried too, and the next attempt sees that
+        // the run is gone.
         let is_retryable = |status: &Status| is_transient(status) || status.code() == Code::NotFound;
         match self {
             Self::Cluster(rejection) => is_retryable(&Status::new(rejection.code.into(), "")),
@@ -65,7 +67,8 @@ impl Error {
         }
     }
 
-    /// Names the workflow or schedule whose copy has failed.
+    /// Adds the name of the workflow or schedule whose copy has failed to the message. A refusal already has its
+    /// subject.
     pub fn about(self, subject: &str) -> Self {
         match self {
             Self::Refused { .. } => self,

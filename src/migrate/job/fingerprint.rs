@@ -1,7 +1,8 @@
 //! *Fingerprints*: hashes that match an event or a poller in Temporal with the forwarded call that caused it.
 //!
-//! The migration proxy remembers the fingerprints of the calls that it forwards. The job computes those of the events
-//! and pollers that it reads from Temporal. If no node knows a fingerprint, the client has called Temporal directly.
+//! During a migration, each node's migration proxy forwards clients' calls to Temporal, and remembers their
+//! fingerprints. The migration job computes the fingerprints of the events and pollers that it reads from Temporal. If
+//! no node knows a fingerprint, the client has called Temporal directly.
 //!
 //! # Contract
 //! A forwarded call shares a fingerprint with each event that it causes, so it is never reported as direct. Comparing
@@ -60,7 +61,8 @@ enum Write {
 }
 
 impl Poller<'_> {
-    /// Returns the fingerprint of a poll that begins at this time.
+    /// Returns the fingerprint of a poll that begins at `time`. A worker's polls of one queue within the same minute
+    /// share a fingerprint.
     pub fn of_call(self, time: UnixNanos) -> u64 {
         let minute = (time / MINUTE_NANOS).to_le_bytes();
         let kind = [self.kind as u8];
@@ -74,7 +76,8 @@ impl Poller<'_> {
         parts.into_iter().fold(0, |hash, part| xxh3_64_with_seed(part, hash))
     }
 
-    /// Returns a fingerprint of the queue's name, within the migration that `started` then.
+    /// Returns a fingerprint of the queue's name, for the migration that began at the time `started`. It ignores the
+    /// queue's type and the worker.
     pub fn of_queue(self, started: UnixNanos) -> u64 {
         let queue = Self {
             kind: TaskQueueType::Unspecified,
@@ -84,7 +87,8 @@ impl Poller<'_> {
         queue.of_call(0) ^ started.cast_unsigned()
     }
 
-    /// Returns the fingerprints that a poll may have, if it began or ended at this time of Temporal's clock.
+    /// Returns the fingerprints that a poll may have, if it began or ended at this time of Temporal's clock. They cover
+    /// the two minutes before and the minute after, because the proxy hashed the poll's start by its own clock.
     pub(super) fn of_access(self, time: UnixNanos) -> [u64; 4] {
         [-2, -1, 0, 1].map(|minutes| self.of_call(time.saturating_add(minutes * MINUTE_NANOS)))
     }
@@ -134,8 +138,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Returns the two fingerprints that an event's call may have. The second is that of a call without an update id or
-    /// a task token.
+    /// Returns the two fingerprints that the call behind an event may have. The second is for a call that had no update
+    /// id, no task token or, for a termination, no identity. For other events the two are equal.
     pub(super) fn of_event(self, event: &HistoryEvent) -> [u64; 2] {
         let task = |scheduled_event_id| [self.task(scheduled_event_id), self.task(0)];
         match &event.attributes {
@@ -143,7 +147,8 @@ impl Writer<'_> {
             Some(A::WorkflowExecutionSignaledEventAttributes(signaled)) => {
                 let [by_id, by_content] =
                     self.signal(&signaled.request_id, &signaled.signal_name, signaled.input.as_ref());
-                // Temporal 1.31 leaves the request id out of the event.
+                // Temporal 1.31 leaves the request id out of the event, so the signal is then matched by its name and
+                // input.
                 [if signaled.request_id.is_empty() {
                     by_content
                 } else {
@@ -157,7 +162,7 @@ impl Writer<'_> {
             Some(A::ActivityTaskCompletedEventAttributes(completed)) => task(completed.scheduled_event_id),
             Some(A::ActivityTaskFailedEventAttributes(failed)) => task(failed.scheduled_event_id),
             Some(A::ActivityTaskCanceledEventAttributes(canceled)) => task(canceled.scheduled_event_id),
-            // Temporal fills in its own identity for a termination that has none.
+            // Temporal fills in its own identity for a termination that has none, so also try the empty identity.
             Some(A::WorkflowExecutionTerminatedEventAttributes(_)) if self.identity == "frontend-service" => {
                 [self, Self { identity: "", ..self }].map(|writer| writer.hash(Write::Other, &[]))
             }
@@ -165,7 +170,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Returns the fingerprint of any heartbeat in the workflow. Temporal does not record who has sent one.
+    /// Returns the fingerprint of any heartbeat in the workflow. Temporal does not record who has sent a heartbeat, so
+    /// the identity is left out.
     pub(super) fn of_heartbeat(self) -> u64 {
         Self { identity: "", ..self }.hash(Write::Heartbeat, &[])
     }
@@ -188,7 +194,7 @@ impl Writer<'_> {
         let id = request
             .and_then(|request| request.meta.as_ref())
             .map_or("", |meta| &meta.update_id);
-        // An update may have another identity than the start that it comes with.
+        // In an update-with-start, the update's identity may differ from the start's, so the identity is left out.
         Self { identity: "", ..self }.hash(Write::Update, &[id.as_bytes()])
     }
 

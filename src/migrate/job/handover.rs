@@ -1,6 +1,9 @@
 //! The steps of a cutover that record the *handover* in Temporal and lock the namespace there, so that neither Temporal
 //! nor a second cluster runs it afterwards. Also implements `--without-temporal`, for when Temporal is permanently
-//! lost.
+//! lost. The migration's `Session` calls these steps.
+//!
+//! The *record* is an entry in the namespace's data in Temporal that names the cluster which takes the namespace over.
+//! The *lock* deprecates the namespace, and sets the rate limit of its activity queues to zero.
 //!
 //! # Contract
 //! The migration's credentials may not be allowed to write the record or the lock. In that case the operator gets a
@@ -19,7 +22,8 @@ use super::session::Session;
 use super::{Error, RETRY, Result, call_deadline};
 use crate::source::{self, Ability, Handover, Source};
 
-/// The lock is retried while Temporal is watched, and at least for this long.
+/// The lock is retried for as long as the job watches Temporal for late writes after the cutover, and at least for this
+/// long.
 const LOCK_TIME_MIN: Duration = Duration::from_secs(30);
 const PAGE_SIZE: u32 = 500;
 const RECORD: &str = "the record of the handover";
@@ -51,7 +55,8 @@ impl Session<'_> {
         self.note_if_denied(source.record_handover(&Handover::None).await)
     }
 
-    /// Records the commit, and locks the namespace. Gives up at `end`. Idempotent.
+    /// Records the commit, and locks the namespace. Gives up at `end`, or after `LOCK_TIME_MIN` if that is later, and
+    /// then leaves a note for the operator. Idempotent.
     pub async fn finish_handover(&self, cutover: &Cutover, end: Instant) {
         let queues = self.names.recent_queues();
         let committed = Handover::Committed(self.cluster_id());
@@ -84,7 +89,8 @@ impl Session<'_> {
         }
     }
 
-    /// Commits a cutover that copies nothing more, and names the entities whose copies were known to be outdated.
+    /// Commits a cutover that copies nothing more, and adds a note for each entity that still has a dirty marker,
+    /// because its copy is known to be outdated.
     pub async fn commit_without_temporal(&self, attempt: u64) -> Result<()> {
         self.ctx.data.fence_shards(&self.id, call_deadline()).await?;
         let mut after = String::new();
@@ -126,7 +132,8 @@ impl Session<'_> {
             .await
     }
 
-    /// Retries a change. Each attempt first checks the namespace's id, because the operator may reuse its name.
+    /// Makes a change in Temporal, and retries it after transient errors. Each attempt first checks the namespace's id,
+    /// because the operator may have given its name to a new namespace.
     async fn change_source<F: Future<Output = source::Result<()>>>(&self, change: impl Fn(Source) -> F) -> Result<()> {
         let attempt = || async { Ok(change(Box::pin(self.refresh()).await?).await?) };
         RETRY.begin().run(attempt, Error::is_transient).await

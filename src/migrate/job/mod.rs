@@ -1,6 +1,9 @@
 //! The background job that copies namespaces from Temporal and cuts them over. It runs one `Session` for each migrating
 //! namespace. `docs/internals/migration.md` explains why no acknowledged write is lost.
 //!
+//! Until the cutover, this cluster forwards calls to Temporal, and adds a dirty marker to each entity that must be
+//! copied again.
+//!
 //! # Contract
 //! The job runs on the metadata leader, and is idle in a held cluster. All of its progress is in the migration's
 //! record, the copies and their dirty markers, so any of its futures may be dropped at any time.
@@ -55,8 +58,8 @@ pub(crate) use self::workers::POLL_NANOS_MAX;
 use crate::source::Names;
 use crate::temporal::Dialer;
 
-/// The prefix of the workflow id whose dirty marker stands for a worker deployment. The deployment's name follows.
-/// Temporal's listing lags, so it cannot reveal the change.
+/// The prefix of the workflow id whose dirty marker stands for a worker deployment. The deployment's name follows. The
+/// marker is needed because Temporal's listing of deployments lags, and so cannot reveal a recent change.
 pub const DEPLOYMENT_MARKER_PREFIX: &str = "bristlecone-deployment:";
 /// The corresponding prefix for the configuration of a task queue, which Temporal cannot list at all.
 pub const QUEUE_MARKER_PREFIX: &str = "bristlecone-task-queue:";
@@ -65,12 +68,13 @@ pub const QUEUE_MARKER_PREFIX: &str = "bristlecone-task-queue:";
 pub const DELETION_MARKER_PREFIX: &str = "bristlecone-deletion:";
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pauses do not grow, because applications may be waiting for the step.
+/// The retry policy for transient errors. The pauses do not grow, because applications may be waiting for the step.
 pub(crate) const RETRY: RetryPolicy = Job::Migrations.retry_policy();
-/// How much history all migrations together may read at a time, in KiB. It takes several times that when decoded.
+/// How much history all migrations together may read at a time, in KiB. Decoded events take several times as much
+/// memory.
 const HISTORY_KIB_MAX: u32 = 16 << 10;
 
-/// What a migration needs of its node. Cheap to clone.
+/// The parts of a node that migrations and exports use. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Context {
     /// Has the migration records.
@@ -93,7 +97,8 @@ pub struct Context {
     pub tasks: Tasks,
 }
 
-/// What a [`Session`] is set up for. It is replaced when this changes.
+/// The parts of a migration's record that a [`Session`] is set up for. The session is replaced when any of them
+/// changes.
 #[derive(Debug, Clone, PartialEq)]
 struct Assignment {
     endpoint: TemporalEndpoint,
@@ -115,8 +120,8 @@ impl LeaderJob for MigrationJob {
         let memory = Semaphore::new(HISTORY_KIB_MAX as usize);
         let mut sessions = FuturesUnordered::new();
         let mut served = BTreeSet::new();
-        // The names outlive a session, because the session after the cutover locks the task queues that the previous
-        // session found.
+        // The names of each namespace's task queues and Nexus endpoints outlive a session, because the session after
+        // the cutover locks the task queues that the previous session found.
         let mut names: BTreeMap<String, Names> = BTreeMap::new();
         let mut recording = pin!(ctx.record_outcomes(Self::JOB, |namespace| assignment(namespace).is_some()));
         while !sessions.is_empty() || has_work(&ctx.meta.view()) {
@@ -158,7 +163,8 @@ impl Context {
     /// Checks that the job would act on a request.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` if the cluster is held, or is a clone.
+    /// `FAILED_PRECONDITION` if the cluster is held, or is a clone (a copy of another cluster that was restored with
+    /// `--clone`).
     pub fn check_enabled(&self) -> std::result::Result<(), Rejection> {
         let view = self.meta.view();
         match view.hold() {
@@ -168,7 +174,7 @@ impl Context {
         }
     }
 
-    /// Works on a namespace for as long as this node has that assignment. Returns the namespace's id.
+    /// Works on a namespace for as long as its record yields the assignment `assigned`. Returns the namespace's id.
     async fn serve(&self, namespace: Namespace, assigned: Assignment, names: Names, memory: &Semaphore) -> String {
         let session = Session::new(self, &namespace, assigned.clone(), names, memory);
         let has_changed = |view: &MetaView| {
@@ -186,7 +192,8 @@ impl Context {
         namespace.id.clone()
     }
 
-    /// Passes the progress that the selected namespaces report on to the job runner, at each change of the metadata.
+    /// At each change of the metadata, tells the job runner the first error that a selected namespace has reported in
+    /// its migration's progress, or that there is no error.
     pub(crate) async fn record_outcomes(&self, job: Job, is_selected: fn(&Namespace) -> bool) -> Infallible {
         let error_of = |namespace: &Namespace| {
             let error = &namespace.migration.as_ref()?.progress.as_ref()?.error;

@@ -1,5 +1,9 @@
 //! Collects a session's progress, errors and findings, and writes them to the migration's record in the metadata, where
 //! `bristlecone migrate status` reads them.
+//!
+//! A *session* is one metadata leader's work on one migrating namespace. A *finding* is something that the operator
+//! must know, such as a run that cannot be migrated. A *direct* writer or worker calls Temporal without passing through
+//! this cluster.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -28,7 +32,7 @@ const TRANSIENT_ERROR_GRACE: Duration = Duration::from_secs(3);
 const CUTOVER_ERROR_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most findings in each list of [`Progress`], which leaves room in the record for the other lists.
 pub(super) const LIST_MAX: usize = FINDINGS_MAX / 2;
-/// The most characters in a text of the record.
+/// The most characters in one subject, message or error in the migration's record.
 const TEXT_MAX: usize = 600;
 
 /// The parts of a session that fail and recover independently.
@@ -49,11 +53,11 @@ pub(super) enum Operation {
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     pub counts: migration::Progress,
-    /// From the latest check of the namespace as a whole.
+    /// The findings of the latest check of the namespace as a whole.
     pub checked: Vec<Finding>,
-    /// From the latest pass over the dirty markers.
+    /// What the latest pass over the dirty markers could not copy.
     pub refused: Vec<Finding>,
-    /// From the latest verification.
+    /// The differences that the latest verification found.
     pub differences: Vec<Finding>,
     /// The latest write of each direct writer, the most recent first.
     pub writers: Vec<Finding>,
@@ -61,7 +65,7 @@ pub(super) struct Progress {
     pub workers: Vec<Finding>,
     /// The steps that a cutover or its rollback could not complete.
     notes: Vec<Finding>,
-    /// The writes that may be direct, by their fingerprints.
+    /// The writes that may be direct, by the hashes that match them with forwarded calls (see `fingerprint.rs`).
     pub unconfirmed_writes: BTreeMap<[u64; 2], UnconfirmedWrite>,
     /// The latest error of each operation, and since when the operation has been failing.
     errors: BTreeMap<Operation, (Error, Instant)>,
@@ -83,6 +87,7 @@ impl Progress {
                 .cloned()
                 .collect::<Vec<_>>()
         };
+        // Only the notes from `add_note` have a time. The other notes come from the check of the namespace.
         let (notes, checked) = of(finding::Kind::Note)
             .into_iter()
             .partition(|note| note.time.is_some());
@@ -98,7 +103,7 @@ impl Progress {
         }
     }
 
-    /// Returns the first finding about something that cannot move.
+    /// Returns the first finding about something that cannot be migrated.
     pub fn refusal(&self) -> Option<&Finding> {
         self.checked
             .iter()
@@ -106,7 +111,8 @@ impl Progress {
             .find(|finding| finding.kind() == finding::Kind::Refused)
     }
 
-    /// Stores an operation's error. Returns whether it is news: the first error, or the first permanent one.
+    /// Stores an operation's error. Returns whether the error is worth logging: no operation was failing before, or
+    /// this is the first permanent error.
     fn add_error(&mut self, operation: Operation, error: &Error) -> bool {
         let is_news = self.errors.is_empty() || (!error.is_transient() && self.permanent_error().is_none());
         let since = self
@@ -176,7 +182,8 @@ impl Session<'_> {
                 self.count_copies().await;
                 next_count = Instant::now() + (began.elapsed() * COUNT_PAUSE_FACTOR).min(COUNT_PAUSE_MAX);
             }
-            // The meta group commits one change at a time, and a cutover must not wait for a report.
+            // The meta group commits one change at a time, and a cutover must not wait for a report. So nothing is
+            // reported while writes are paused.
             if !self.migration().phase().pauses_writes()
                 && let Err(error) = self.report().await
             {
@@ -215,7 +222,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Tells the operator of something that has happened. It replaces an earlier note about the same subject.
+    /// Adds a note for the operator, and logs it. The note replaces an earlier note about the same subject.
     pub fn add_note(&self, subject: &str, message: &str) {
         let note = new_finding(finding::Kind::Note, subject, message, Some(self.ctx.clock.wall()));
         tracing::warn!(
@@ -274,8 +281,8 @@ impl Drop for ErrorGuard<'_> {
     }
 }
 
-/// Returns a finding of limited size. Only findings about an event have a `time`. The others stay equal from one report
-/// to the next, and so cause no write.
+/// Returns a finding of limited size. Only findings about an event have a `time`. The other findings stay equal from
+/// one report to the next, and so cause no write.
 pub(super) fn new_finding(kind: finding::Kind, subject: &str, message: &str, time: Option<UnixNanos>) -> Finding {
     Finding {
         kind: kind.into(),
@@ -285,12 +292,12 @@ pub(super) fn new_finding(kind: finding::Kind, subject: &str, message: &str, tim
     }
 }
 
-/// Returns the time of a finding about an event.
+/// Returns the time of a finding about an event, or 0 for any other finding.
 pub(super) fn time_of(finding: &Finding) -> UnixNanos {
     finding.time.as_ref().map_or(0, nanos)
 }
 
-/// Returns the problem and the remedy of what reading Temporal has found.
+/// Joins the problem and the remedy of a finding from the `source` module into one message.
 pub(super) fn message_of(finding: &SourceFinding) -> String {
     format!("{}; {}", finding.problem.trim_end_matches('.'), finding.remedy)
 }

@@ -1,5 +1,6 @@
 //! Copies schedules from Temporal. A cutover also pauses them there, so that no action runs on both sides. If the
-//! cutover is rolled back, this module resumes them and backfills the times that they missed.
+//! cutover is rolled back, this module resumes them and backfills the times that they missed. The migration's `Session`
+//! calls this.
 //!
 //! # Contract
 //! A cutover keeps its bookkeeping in the schedule's notes: that it paused the schedule, the time up to which the
@@ -43,24 +44,27 @@ use super::{Error, RETRY, Result};
 use crate::source::{Relative, Source, has_manual_actions};
 use crate::temporal::IDENTITY;
 
-/// The notes of a schedule that a cutover paused are this, a time in Unix milliseconds, `): ` and the former notes.
+/// The prefix of the notes of a schedule that a cutover paused. It is followed by the time up to which the schedule had
+/// run, in Unix milliseconds, then `): ` and the former notes.
 const PAUSED: &str = "Paused for a move to Bristlecone (";
-/// Follows the time if actions were waiting for a running one.
+/// Follows the time in those notes if the schedule had buffered actions when it was paused.
 const BUFFERED: &str = ", buffered";
-/// The prefix of the notes after the unpause. They have the first time that it may have missed, when it was resumed,
-/// and its jitter.
+/// The prefix of the notes after the unpause. These notes give the first time that the schedule may have missed, when
+/// it was resumed, and its jitter.
 const RESUMING: &str = "Resuming after a move to Bristlecone (";
-/// The prefix of the notes before the backfill. They have the range of missed times that was deducted from its
-/// remaining actions.
+/// The prefix of the notes before the backfill. These notes give the range of missed times that was deducted from the
+/// schedule's remaining actions.
 const BACKFILLING: &str = "Backfill after a move to Bristlecone (";
-/// The prefix of the notes after the backfill. Only an update can restore the jitter, or leave a schedule without
-/// notes.
+/// The prefix of the notes after the backfill. They are used if one more step is needed, because only an update can
+/// restore the jitter or leave a schedule without notes.
 const RESUMED: &str = "Resumed after a move to Bristlecone (";
-/// There are up to four steps, and one is repeated if the schedule takes an action meanwhile.
+/// The most steps in one attempt to resume a schedule. Resuming takes up to four writes, and a write is repeated if the
+/// schedule takes an action meanwhile.
 const RESUME_STEPS_MAX: usize = 8;
-/// A workflow that started this shortly before a pause may still run only because of the cutover.
+/// A workflow that started at most this long before the schedule was paused may still be running only because the
+/// cutover has delayed it.
 const JUST_STARTED_NANOS: i64 = 5_000 * NANOS_PER_MS;
-/// How often a resumed schedule is read until it has accounted for all of its times.
+/// How many times a resumed schedule is checked for missed times that have not run, before the operator gets a note.
 const AUDIT_ATTEMPTS: u32 = 10;
 /// The most schedules in a namespace. Their ids are held in memory.
 const SCHEDULES_MAX: usize = 200_000;
@@ -68,9 +72,9 @@ const SCHEDULES_MAX: usize = 200_000;
 /// A selection of schedules.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Schedules {
-    /// Those that Temporal or this cluster lists.
+    /// The schedules that Temporal or this cluster lists.
     All,
-    /// Those that only one of the two lists.
+    /// The schedules that only one of the two sides lists.
     Unpaired,
 }
 
@@ -85,7 +89,7 @@ impl Session<'_> {
             theirs.extend(page.items);
             if theirs.len() > SCHEDULES_MAX {
                 return Err(Error::Permanent(format!(
-                    "the namespace has more than {SCHEDULES_MAX} schedules"
+                    "the namespace has more than {SCHEDULES_MAX} schedules, which is the most that a migration can copy"
                 )));
             }
             token = Some(page.next).filter(|next| !next.is_empty());
@@ -109,12 +113,14 @@ impl Session<'_> {
         Ok(ids.iter().map(|id| self.entity(EntityKind::Schedule, id)).collect())
     }
 
-    /// Copies a schedule as its owner left it. During a cutover, it is paused in Temporal first.
+    /// Copies a schedule as its owner left it, which means without a cutover's pause and notes. During a cutover, the
+    /// schedule is paused in Temporal first.
     pub async fn copy_schedule(&self, entity: &EntityId, marker_counter: u64) -> Result<Copied> {
         let source = self.source().await?;
         let id = entity.business_id();
         let now = self.ctx.clock.wall();
         let Some(mut description) = source.read_schedule(id).await? else {
+            // A schedule has no runs, so the run id is empty.
             self.ctx.router.remove_copy(entity, "", marker_counter).await?;
             return Ok(Copied::default());
         };
@@ -142,13 +148,15 @@ impl Session<'_> {
         // migration began.
         let earliest = if source.is_locked() { self.started() } else { 0 };
         let processed = undo_pause(&mut description).map(|time| time.max(earliest));
-        // A CHASM schedule counts the pause as an update, and a schedule skips all times before its last update.
+        // A CHASM schedule counts the pause as an update, and a schedule skips all times before its last update. So
+        // move the update time back to `processed`.
         if let Some((info, processed)) = description.info.as_mut().zip(processed) {
             info.update_time = info
                 .update_time
                 .map(|time| timestamp(nanos(&time).clamp(0, processed.max(0))));
         }
-        // A schedule skips a time that was due before `processed`, even if its jitter delays it until afterwards.
+        // A schedule skips a time that was due before `processed`, even if its jitter delays it until afterwards. So
+        // give the copy a `processed` time just before the first missed time.
         let before_delayed = match processed {
             Some(time) if jitter(&description) > 0 => {
                 let first = first_missed(&source, id, &description, time).await?;
@@ -185,12 +193,13 @@ impl Session<'_> {
         }
     }
 
-    /// Resumes the schedules that a cutover paused, and records that.
+    /// Resumes the schedules that a cutover paused, and records in the migration that none is paused any more.
     pub async fn resume_schedules(&self, attempt: u64) -> Result<()> {
         let source = self.refresh().await?;
         // If another cluster has begun a cutover in the meantime, it needs the schedules to stay paused.
         if self.check_handover(&source).is_ok() {
-            // In a locked namespace, a schedule would retry its first start forever.
+            // If an earlier cutover has locked (deprecated) the namespace in Temporal, a schedule would retry its first
+            // start forever. So the schedules stay paused.
             let schedules = if source.is_locked() {
                 Vec::new()
             } else {
@@ -208,7 +217,8 @@ impl Session<'_> {
         self.change(attempt, Kind::ResumedSchedules(Done {})).await
     }
 
-    /// Takes the steps that resume a schedule. Each is one write, which also changes the notes.
+    /// Takes the steps that resume a schedule. Each step is one write that also changes the notes, so the notes always
+    /// show which step comes next.
     async fn resume_schedule(&self, entity: EntityId) -> Result<()> {
         let source = self.source().await?;
         let id = entity.business_id();
@@ -230,7 +240,7 @@ impl Session<'_> {
                 let uses_update =
                     (jitter(&description) > 0 || state.limited_actions) && source.scheduler(id).await?.is_some();
                 removed_jitter = if uses_update { jitter(&description) } else { 0 };
-                // Only the resumed schedule shows where the missed times end.
+                // Record only where the missed times begin, because only the resumed schedule shows where they end.
                 let first = first_missed(&source, id, &description, processed).await?;
                 before = if state.limited_actions {
                     None
@@ -268,7 +278,7 @@ impl Session<'_> {
                     self.patch(&source, id, &description, patch).await?;
                     continue;
                 }
-                // Temporal does not count a backfill towards the limit.
+                // Temporal does not count a backfill against the remaining actions, so deduct them here.
                 let (count, end) = limit_backfill(&source, id, &description, missed).await?;
                 state.remaining_actions -= i64::try_from(count).unwrap_or(0);
                 state.notes = notes(BACKFILLING, [first, end], jitter, former);
@@ -283,7 +293,7 @@ impl Session<'_> {
                 self.update(&source, id, description, state, (jitter > 0).then_some(jitter))
                     .await?;
             } else if removed_jitter > 0 && jitter(&description) == 0 {
-                // Its owner has replaced the notes meanwhile.
+                // The schedule's owner has replaced our notes in the meantime, so only restore the jitter.
                 self.update(&source, id, description, state, Some(removed_jitter))
                     .await?;
             } else {
@@ -314,8 +324,8 @@ impl Session<'_> {
         known: &DescribeScheduleResponse,
         patch: SchedulePatch,
     ) -> Result<()> {
-        // The request id makes Temporal ignore a repetition, such as that of a deposed leader, which would backfill
-        // twice.
+        // The request id makes Temporal ignore a repeated patch, such as one from a deposed leader, which would
+        // otherwise backfill twice.
         let request_id = request_id(&(schedule_id, state_of(known).notes, &patch.pause, &patch.unpause));
         let request = PatchScheduleRequest {
             namespace: self.name.clone(),
@@ -380,7 +390,8 @@ impl Session<'_> {
             let known = self
                 .inspect(&self.entity(EntityKind::Workflow, &run.workflow_id), &run.run_id)
                 .await?;
-            // A deleted run must not be marked forever, if its closed successor marks the schedule in turn.
+            // Skip runs that Temporal has deleted. Otherwise the schedule and the run's closed successor could keep
+            // marking each other dirty forever.
             if !known.exists && self.source().await?.describe(run.clone()).await?.is_some() {
                 missing.push(Relative {
                     workflow_id: run.workflow_id,
@@ -392,7 +403,7 @@ impl Session<'_> {
     }
 }
 
-/// Undoes what a cutover or its rollback has changed in a schedule for the time being: the pause, the notes and the
+/// Undoes the temporary changes that a cutover or its rollback has made to a schedule: the pause, the notes and the
 /// jitter. Returns whether there was such a change.
 pub fn undo_cutover_changes(schedule: &mut Schedule) -> bool {
     let Some(state) = &mut schedule.state else { return false };
@@ -414,8 +425,8 @@ pub fn undo_cutover_changes(schedule: &mut Schedule) -> bool {
 }
 
 /// Returns whether the times that a schedule has missed since it was `paused` should run one after another. They are
-/// due together, so its overlap policy would drop all but one or two. That is right only if a workflow was running
-/// anyway.
+/// due together, so its overlap policy would drop all but one or two. Dropping them is right only if a workflow was
+/// running anyway.
 fn runs_in_turn(description: &DescribeScheduleResponse, paused: UnixNanos) -> bool {
     let policy = description
         .schedule
@@ -433,7 +444,8 @@ fn runs_in_turn(description: &DescribeScheduleResponse, paused: UnixNanos) -> bo
     info.buffer_size == 0 && (info.running_workflows.is_empty() || has_just_started)
 }
 
-/// Compares the times of a resumed schedule from `first` on with its actions since it had the info `before`.
+/// Fails if a resumed schedule has not handled all of its scheduled times from `first` on. `before` is the schedule's
+/// info from before it was resumed.
 async fn check_times(source: &Source, id: &str, first: UnixNanos, before: &ScheduleInfo) -> Result<()> {
     let Some(now) = source
         .read_schedule(id)
@@ -467,8 +479,8 @@ fn lost_times(due: usize, before: &ScheduleInfo, after: &ScheduleInfo) -> usize 
     due.saturating_sub(usize::try_from(handled(after) - handled(before)).unwrap_or(0))
 }
 
-/// If a cutover has paused a schedule with this state, restores the former state. Returns the time up to which it had
-/// run, and whether it had buffered actions.
+/// If a cutover has paused a schedule with this state, restores the former state. Returns the time up to which the
+/// schedule had run, and whether it had buffered actions.
 fn undo_cutover_pause(state: &mut ScheduleState) -> Option<(UnixNanos, bool)> {
     if !state.paused {
         return None;
@@ -486,8 +498,8 @@ fn undo_cutover_pause(state: &mut ScheduleState) -> Option<(UnixNanos, bool)> {
     Some((processed, had_buffer))
 }
 
-/// Returns the notes with which to pause a schedule. Returns `None` if it takes no further action anyway:
-/// Temporal would delete such a schedule when it is resumed.
+/// Returns the notes with which to pause a schedule. Returns `None` if the schedule is already paused, or takes no
+/// further action anyway: Temporal would delete such a schedule when it is resumed.
 fn pause_notes(description: &DescribeScheduleResponse, now: UnixNanos) -> Option<String> {
     let state = state_of(description);
     if state.paused {
@@ -495,7 +507,8 @@ fn pause_notes(description: &DescribeScheduleResponse, now: UnixNanos) -> Option
     }
 
     let info = description.info.as_ref()?;
-    // The next time is by Temporal's clock, so a clock here that is ahead skips none.
+    // Stay before the next action time, which comes from Temporal's clock. Then no time is skipped even if this node's
+    // clock is ahead.
     let processed_ms = now.min(nanos(info.future_action_times.first()?) - NANOS_PER_MS) / NANOS_PER_MS;
     let buffered = if info.buffer_size > 0 { BUFFERED } else { "" };
     Some(format!("{PAUSED}{processed_ms}{buffered}): {}", state.notes))
@@ -519,9 +532,10 @@ fn jitter(description: &DescribeScheduleResponse) -> i64 {
     )
 }
 
-/// Returns the patch that backfills a range, which may be empty, and restores the `former` notes if that is all.
+/// Returns the patch that backfills a range, which may be empty, and restores the `former` notes unless a later update
+/// must restore the jitter or clear the notes.
 fn backfill([first, last]: [UnixNanos; 2], jitter: i64, former: &str) -> SchedulePatch {
-    // In older releases, a backfill excludes its start.
+    // In older Temporal releases a backfill excludes its start, so start earlier if `first` may be a scheduled time.
     let start = if is_of_spec(first) { first - NANOS_PER_MS } else { first };
     let start_time = Some(timestamp(start));
     let end_time = Some(timestamp(last));
@@ -532,7 +546,8 @@ fn backfill([first, last]: [UnixNanos; 2], jitter: i64, former: &str) -> Schedul
     };
     let needs_update = former.is_empty() || jitter > 0;
     SchedulePatch {
-        // The notes are part of the request id, which must be the same even if two leaders disagree on the range.
+        // The notes are part of the request id, which must be the same even if two leaders disagree on the range. So
+        // the notes get zeros in place of the range.
         unpause: if needs_update {
             notes(RESUMED, [0, 0], jitter, former)
         } else {

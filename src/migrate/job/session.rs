@@ -1,5 +1,8 @@
 //! A [`Session`] is one metadata leader's work on one migrating namespace. This module holds the state that all steps
 //! share, and chooses the next step from the migration's phase. The neighboring modules implement the steps.
+//!
+//! The *record* is the migration's part of the namespace's metadata. After the cutover, the job *watches* Temporal for
+//! clients that still write there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -34,7 +37,7 @@ pub(super) struct Session<'a> {
     pub ctx: &'a Context,
     pub id: String,
     pub name: String,
-    /// The permits are KiB of history.
+    /// Limits how much history all sessions read at a time. One permit is one KiB.
     pub memory: &'a Semaphore,
     pub progress: Mutex<Progress>,
     /// Wakes [`Self::keep_reporting`] early.
@@ -43,7 +46,7 @@ pub(super) struct Session<'a> {
     pub deferrals: Mutex<BTreeMap<String, Deferral>>,
     pub stalls: Mutex<Stalls>,
     pub names: Names,
-    /// The schedules that old runs have named, and that have been marked dirty for that.
+    /// The schedules that have already been marked dirty because an old run refers to them.
     pub named_schedules: Mutex<BTreeSet<String>>,
     assignment: Assignment,
     source: Mutex<Option<Source>>,
@@ -115,7 +118,7 @@ impl<'a> Session<'a> {
             *failure = None;
         }
         if matches!(step, Step::CopyAndCutOver | Step::Watch | Step::Idle) {
-            // These last long, and report their own errors.
+            // These steps take a long time and report their own errors, so clear the previous step's error now.
             self.record_outcome(Operation::Step, None);
         }
         match step {
@@ -156,17 +159,20 @@ impl<'a> Session<'a> {
         nanos(&self.assignment.started)
     }
 
-    /// Returns the time before which everything that happened is in Temporal's listings, and so in any copy.
+    /// Returns a time shortly before the migration began. Everything that happened earlier is already in Temporal's
+    /// listings, so the job's sweeps of those listings find it.
     pub fn listed_before(&self) -> UnixNanos {
         self.started().saturating_sub(LAG_NANOS_MAX)
     }
 
-    /// Returns the time before which closed runs stay behind, or 0.
+    /// Returns the time that `--closed-within` set: runs that closed earlier are not copied. It is 0 if all runs are
+    /// copied.
     pub fn closed_since(&self) -> UnixNanos {
         self.assignment.options.closed_since
     }
 
-    /// Returns the address of an entity. It has no namespace name, like all of the cluster's own calls.
+    /// Returns the id of an entity in the migrating namespace. The namespace's name is left empty, as in all of the
+    /// cluster's own calls.
     pub fn entity(&self, kind: EntityKind, business_id: &str) -> EntityId {
         EntityId::new(&self.id, "", kind, business_id)
     }
@@ -212,6 +218,7 @@ impl<'a> Session<'a> {
         let mut wanted = ours.clone();
         copy_settings(&mut wanted, source.namespace().clone());
         if wanted != ours && self.assignment.is_importing {
+            // A change of settings belongs to no attempt, so the attempt number is 0.
             self.change(0, Kind::Settings(source.namespace().clone())).await?;
         }
         *self.source.lock() = Some(source.clone());
@@ -232,7 +239,8 @@ impl<'a> Session<'a> {
         Ok(queues)
     }
 
-    /// Returns how many runs to read at a time, so that the rate is the limit even if Temporal takes 30 ms per call.
+    /// Returns how many runs to read at a time, so that the migration reaches its rate limit even if each call takes
+    /// about 30 ms (1/32 of a second).
     pub fn concurrency(&self) -> usize {
         (self.assignment.options.rate as usize / 32).clamp(2, URGENT_CONCURRENCY)
     }
@@ -255,7 +263,8 @@ fn check_required_fields(migration: &Migration) -> Result<()> {
     Ok(())
 }
 
-/// Chooses the next step. A cutover runs within one step, so one that the record shows between steps was interrupted.
+/// Chooses the next step. A cutover runs within one step, so if the record shows a cutover in progress between steps,
+/// it was interrupted.
 fn next_step(migration: &Migration) -> Step {
     match migration.phase() {
         Phase::Sealed if migration.is_without_temporal() => Step::CommitWithoutTemporal,

@@ -1,11 +1,11 @@
 //! Detects *stalled* workflows for the copier.
 //!
-//! A workflow is *unsettled* while Temporal has work in flight for it that cannot be copied, such as an undelivered
-//! signal. That is normal for a busy workflow. It is stalled if Temporal makes no progress on that work.
+//! It is normal for a busy workflow to be unsettled. It is stalled if Temporal makes no progress on its work in flight.
 //!
 //! # Contract
-//! A cutover cannot commit while a workflow is unsettled. A busy workflow settles once the cutover pauses writes, but a
-//! stalled workflow does not. Stalls must therefore be found before the cutover makes clients wait.
+//! A cutover, which makes this cluster the namespace's owner, cannot commit while a workflow is unsettled. A busy
+//! workflow settles once the cutover pauses writes, but a stalled workflow does not. Stalls must therefore be found
+//! before the cutover makes clients wait.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +13,23 @@ use tokio::time::Instant;
 
 use crate::source::STALL_TIME;
 
-/// The cause and start time of each unsettled workflow's wait, by subject.
+/// The cause and start time of each unsettled workflow's wait, by the workflow's name as findings show it (its
+/// *subject*).
 #[derive(Debug, Default)]
 pub(super) struct Stalls(BTreeMap<String, (Unsettled, Instant)>);
 
-/// Why an entity must be copied again, even if nothing marks it dirty again.
+/// Why an entity must be copied again, even if it gets no further write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Unsettled {
     pub reason: String,
-    /// The id and the version of the run. `None` if the cause certainly ends, at the latest with the seal.
+    /// The run's id, and its `Run::version`, which changes when the run makes progress. `None` if the cause cannot
+    /// stall, because it ends at the latest when the cutover seals the shards against further writes.
     pub run: Option<(String, i64)>,
 }
 
 impl Stalls {
-    /// Takes all that a pass has left unsettled. Returns the subjects and reasons of those that have stalled.
+    /// Records the entities that a pass of the copier has left unsettled. Returns the subject and reason of each
+    /// stalled entity.
     pub fn update(&mut self, unsettled: &[(String, Unsettled)], now: Instant) -> Vec<(String, String)> {
         let since = |subject, state| {
             self.0

@@ -1,5 +1,8 @@
 //! Starts a migration for `bristlecone migrate start`: checks Temporal, and creates the held namespace that will
 //! receive the copy. This runs on the node that the operator called. The metadata leader's job does the rest.
+//!
+//! A *handover* is a record in Temporal's namespace data. It says that a cluster has taken the namespace over, or has
+//! begun to.
 
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::migration::{Migration, Options, Phase, StartMigrationRequest};
@@ -17,7 +20,7 @@ use super::{Context, summary};
 use crate::source::{self, Api, Names, Source};
 use crate::temporal::Client;
 
-/// The default of `Options.rate`: a fifth of what one of Temporal's frontends allows by default.
+/// The default of `Options.rate`, in calls per second: a fifth of what one of Temporal's frontends allows by default.
 const RATE_DEFAULT: u32 = 500;
 /// How long a replaced namespace can be undeleted if this node fails during the replacement: a day.
 const UNDELETE_NANOS: i64 = 86_400_000_000_000;
@@ -69,11 +72,14 @@ impl Context {
             .map_err(|_| unreadable("it did not respond in time".into()))?
             .map_err(|error: source::Error| unreadable(error.to_string()))?;
             if source.namespace().name != request.namespace {
-                return Err(unreadable("it describes a namespace with another name".into()));
+                return Err(unreadable(
+                    "it describes a namespace with another name; check --temporal-address".into(),
+                ));
             }
 
             let handed_over = source.check_handover(&self.meta.view().cluster.cluster_id);
-            // If this cluster serves the namespace, beginning fails with a better message, and the record must stay.
+            // If this cluster already serves the namespace, do not report the handover: the metadata rejects the
+            // migration with a better message, and the handover record in Temporal must stay.
             let is_served = local
                 .as_ref()
                 .is_some_and(|local| local.id == source.namespace_id() && !local.migration_phase().is_held());
@@ -90,6 +96,7 @@ impl Context {
                 .filter(|local| local.migration_phase().is_importing() || is_restored);
             let known = running.and_then(|local| local.migration.as_ref()?.options);
             let options = Some(options(&request, known, self.clock.wall())?);
+            // The earlier cutover may have left schedules paused in Temporal, so the job must try to resume them.
             let has_paused_schedules = handed_over.is_some();
             let migration = Migration {
                 endpoint: Some(endpoint.clone()),
@@ -120,11 +127,13 @@ impl Context {
                 namespace: Some(namespace),
                 replaces,
             });
+            // `Begin` carries the namespace, so it needs no namespace id and no attempt number.
             self.meta.change_migration("", 0, begin, deadline).await
         })
     }
 
-    /// Deletes a namespace if it is empty, and returns its id. A write that races with this keeps the namespace.
+    /// Deletes a namespace if it is empty, and returns its id. Emptiness is checked again after the deletion, and if a
+    /// write has arrived in between, the namespace is undeleted and this fails.
     async fn delete_if_empty(&self, mut namespace: Namespace, deadline: Instant) -> Result<String, Rejection> {
         let id = namespace.id.clone();
         let name = namespace.name.clone();
@@ -189,7 +198,8 @@ impl Context {
     }
 }
 
-/// Returns the options of a request. Those that it leaves out stay as they are `known` from a running migration.
+/// Returns the options of a request. If the request leaves out the rate or `closed_within`, they keep their `known`
+/// values from the running migration, if there is one, and otherwise get their defaults.
 fn options(request: &StartMigrationRequest, known: Option<Options>, now: i64) -> Result<Options, Rejection> {
     let known = known.unwrap_or(Options {
         rate: RATE_DEFAULT,

@@ -1,5 +1,7 @@
 //! Describes migrations and exports to operators: the summary in `bristlecone migrate status`, the warnings in the
 //! cluster's status, and the metrics.
+//!
+//! A *direct* write or poll reaches Temporal without passing through this cluster.
 
 use bristlecone_base::prometheus::SampledGauges;
 use bristlecone_engine::metadata::MetaView;
@@ -93,7 +95,7 @@ pub fn warnings(view: &MetaView, now: UnixNanos) -> Vec<String> {
     warnings.collect()
 }
 
-/// Adds the gauges of all migrations to the current round.
+/// Sets the gauges of all migrations in the current round of metric sampling.
 pub fn sample(gauges: &mut SampledGauges, view: &MetaView, now: UnixNanos) {
     for entry in view.namespaces().filter(|entry| !entry.is_deleted()) {
         let Some(migration) = entry.record.migration.as_deref() else {

@@ -1,6 +1,9 @@
 //! *Sweeps*, which go through Temporal's listings of a migrating namespace. The first sweep copies everything. Later
 //! sweeps find the changes that have no dirty marker because they did not pass through the migration proxy.
 //!
+//! The migration proxy forwards clients' calls to Temporal, and adds a dirty marker to each entity that they touch. The
+//! copier then copies the marked entities again. The migration's `Session` runs the sweeps until a cutover.
+//!
 //! # Contract
 //! After a sweep, every run that Temporal listed is either copied as of the sweep's start or later, or has a dirty
 //! marker. A sweep retries a step that fails, and marks an entity dirty if it cannot copy it.
@@ -36,12 +39,12 @@ use crate::source::{Listed, Listing, Metadata};
 /// The pause after a sweep is this multiple of its duration, and at least [`PAUSE_MIN`].
 pub(super) const PAUSE_FACTOR: u32 = 4;
 pub(super) const PAUSE_MIN: Duration = Duration::from_secs(3);
-/// How often the record is checked for a request.
+/// How often the migration's record is checked for a requested cutover or verification.
 const REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The saved time of the last listing advances by minutes, so that an idle migration rarely changes its record.
 const LISTED_STEP_NANOS: i64 = 60_000_000_000;
 const PAGE_SIZE: u32 = 500;
-/// The most runs that a sweep remembers, in about 5 MiB, so that it need not look at them twice.
+/// The most runs that a sweep remembers, in about 5 MiB, so that it need not compare them twice.
 const COMPARED_MAX: usize = 200_000;
 const OPEN_RUNS: &str = "ExecutionStatus IN ('Running', 'Paused')";
 
@@ -78,7 +81,7 @@ impl Session<'_> {
             let migration = self.migration();
             let began = self.ctx.clock.wall();
             let timer = Instant::now();
-            // A request needs a sweep that began after it, so it does not wait for this one.
+            // A request needs a sweep that began after the request, so it interrupts a routine sweep.
             let is_interruptible = !has_request(&migration) && self.progress.lock().counts.is_first_pass_done;
             tokio::select! {
                 biased;
@@ -108,7 +111,8 @@ impl Session<'_> {
         }
     }
 
-    /// Returns whether the outcome of a cutover depends on workers that may or may not have stopped.
+    /// Returns whether a cutover must wait to learn whether the workers that polled Temporal directly have stopped.
+    /// `requested` is when this leader first saw the request.
     fn awaits_workers(&self, request: &Cutover, requested: UnixNanos) -> bool {
         let progress = self.progress.lock();
         !request.ignores_direct_workers
@@ -133,7 +137,8 @@ impl Session<'_> {
         };
         self.retry_forever(|| self.refresh()).await;
         self.count_runs().await;
-        // Temporal's listings do not show that an open run has changed, or that a run was deleted.
+        // Temporal's listings do not show that an open run has changed, or that a run was deleted. So first compare
+        // each of our open copies with Temporal.
         let mut compared = BTreeSet::new();
         let mut after = Some(Bytes::new());
         while let Some(position) = after {
@@ -153,13 +158,14 @@ impl Session<'_> {
                 .await;
             after = next;
         }
-        // In this order, a run that closes meanwhile is in at least one listing.
+        // List the open runs before the closed runs, so that a run that closes meanwhile is in at least one listing.
         self.copy_listed(Listing::Open, compared, expect).await;
         self.copy_closed(began, expect).await;
-        // A cutover copies all of them again.
+        // A cutover copies every schedule again, so a sweep only looks for schedules that one side is missing.
         self.mark_schedules_dirty(Schedules::Unpaired).await;
         if is_first || has_request(&self.migration()) {
-            // The check below needs the task queues and endpoints of the dirty workflows too.
+            // The check below needs the task queues and endpoints of the dirty workflows too, so copy all of them now,
+            // even those whose next copy was postponed.
             self.deferrals.lock().clear();
             self.retry_forever(|| self.pass(Urgency::Background)).await;
         }
@@ -183,7 +189,8 @@ impl Session<'_> {
             let listing = closed_listing(&position);
             let page = || async {
                 match self.listed(listing, position.page_token.clone()).await {
-                    // Temporal may no longer accept an old token.
+                    // Temporal may no longer accept the page token that was saved earlier. The listing then starts
+                    // over.
                     Err(error) if is_resumed && !error.is_transient() => Ok(None),
                     page => page.map(Some),
                 }
@@ -244,8 +251,8 @@ impl Session<'_> {
         }
     }
 
-    /// Marks [schedules](Self::schedules) dirty instead of copying them. They have no version, so only the marker's
-    /// counter keeps an older copy from replacing a newer one.
+    /// Marks [schedules](Self::schedules) dirty instead of copying them. Schedules have no version, so only the
+    /// marker's counter keeps an older copy from replacing a newer one.
     pub async fn mark_schedules_dirty(&self, which: Schedules) {
         let schedules = self.retry_forever(|| self.schedules(which)).await;
         let mark_dirty =
@@ -266,13 +273,14 @@ impl Session<'_> {
         self.retry_forever(|| self.mark_dirty(&entity, remaining.clone())).await;
     }
 
-    /// Copies the deployments, and looks for what cannot move and belongs to no run or schedule.
+    /// Copies the deployments, and records the blockers and notes that concern the namespace as a whole.
     async fn check_namespace(&self) -> Result<()> {
         let source = self.source().await?;
         let read = self.ctx.clock.wall();
         let queues = self.copy_metadata(Metadata::All).await?;
         self.find_direct_workers(&queues, read).await?;
-        // An operator has taken the namespace over from an earlier cutover, so Temporal serves it again.
+        // An operator has taken the namespace over from an earlier cutover, so Temporal serves it again. Remove the
+        // rate limit of zero with which that cutover locked the task queues.
         if queues.iter().any(|queue| queue.is_locked) && self.check_handover(&self.refresh().await?).is_ok() {
             for name in queues
                 .into_iter()
@@ -309,7 +317,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Updates the number of runs in Temporal. Not every visibility store can count.
+    /// Updates the number of runs in Temporal. Errors are ignored, because not every visibility store can count.
     async fn count_runs(&self) {
         let Ok(source) = self.source().await else { return };
         if let (Ok(open), Ok(closed)) = (
@@ -362,7 +370,8 @@ impl Session<'_> {
     }
 }
 
-/// Returns a blocker for each of the Nexus endpoints with these names that the namespace could not call here.
+/// Returns a blocker for each of the Nexus endpoints with these names that the namespace could not call in this
+/// cluster.
 fn unusable_endpoints(view: &MetaView, namespace_id: &str, names: Vec<String>) -> Vec<Finding> {
     let blocker = |name: String| {
         let message = match endpoints::find(view, &name) {
@@ -387,7 +396,8 @@ fn closed_listing(position: &ImportPosition) -> Listing {
     Listing::closed_since(position.listed.saturating_sub(LAG_NANOS_MAX).max(position.closed_since))
 }
 
-/// Returns the position after a page of closed runs that was read in a sweep which `began` then.
+/// Returns the position to save after a page of closed runs. `began` is when the current sweep began, and `next` is the
+/// token of the next page, or `None` at the end of the listing.
 fn after_page(position: &ImportPosition, began: UnixNanos, next: Option<Bytes>) -> ImportPosition {
     let began = if position.page_token.is_empty() {
         began

@@ -1,5 +1,6 @@
 //! The verification behind `bristlecone migrate verify`. It compares every run in Temporal with its copy, and marks the
-//! run dirty if they differ, so that it is copied again.
+//! run dirty if they differ, so that the copier copies it again. The migration's `Session` runs it on the metadata
+//! leader.
 //!
 //! # Contract
 //! A verification must not repeat the copier's mistakes. It therefore makes its own full listing of Temporal's runs.
@@ -37,13 +38,17 @@ const PAGE_EVENTS: u32 = 1_000;
 #[derive(Debug)]
 enum Verdict {
     Equal,
+    /// The copy is outdated or missing, but nothing in it contradicts the original.
     Behind,
-    Different { subject: String, message: String },
+    Different {
+        subject: String,
+        message: String,
+    },
 }
 
 impl Session<'_> {
-    /// Runs the verification with this number, and records its result. It must follow a sweep, which began at
-    /// `swept`.
+    /// Runs the verification with this number, and records its result. It must follow a sweep over Temporal's listings.
+    /// `swept` is when that sweep began.
     pub async fn verify(&self, attempt: u64, number: u64, swept: i64) {
         self.retry_forever(|| self.pass(Urgency::Urgent)).await;
         let refused = self.progress.lock().refused.len() as u64;
@@ -103,7 +108,8 @@ impl Session<'_> {
             workflow_id: run.workflow_id.clone(),
             run_id: run.run_id.clone(),
         };
-        // The copier reports on a dirty workflow, and a listing may still have a deleted run.
+        // Skip a workflow with a dirty marker, because the copier reports its problems. Also skip a run that Temporal
+        // has deleted but still lists.
         if copy.exists || copy.dirty_marker.is_some() || self.source().await?.describe(execution).await?.is_none() {
             return Ok(None);
         }
@@ -168,7 +174,7 @@ impl Session<'_> {
             .dirty_marker
             .map_or(0, |marker| marker.counter);
         self.ctx.router.remove_copy(entity, run_id, counter).await?;
-        // The copier may have cleared the first marker before the removal.
+        // Mark the run again, because the copier may have cleared the first marker before the copy was removed.
         self.mark_dirty(entity, vec![run_id.to_owned()]).await?;
         let message = format!("{part} of run {run_id} differed from Temporal's, so the run is copied again");
         Ok(Verdict::Different {
@@ -253,7 +259,8 @@ fn state_difference(
 ) -> Option<&'static str> {
     let [ours, theirs] = [ours, theirs].map(|described| {
         let info = described.workflow_execution_info.as_ref();
-        // Without the admin service, a running workflow task hides the events that end activities and children.
+        // Without the admin service, a running workflow task hides the events that end activities and children. So
+        // those are compared only in an open run that has no running workflow task.
         let is_idle = info.is_some_and(|info| info.close_time.is_none())
             && described
                 .pending_workflow_task

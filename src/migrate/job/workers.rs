@@ -1,4 +1,6 @@
-//! Finds *direct workers*, which poll Temporal without passing through this cluster. They block a cutover.
+//! Finds *direct workers*, which poll Temporal without passing through this cluster. They block a *cutover*, the step
+//! that makes this cluster the namespace's owner. The migration job looks for them in each sweep of Temporal, and again
+//! after the cutover.
 //!
 //! # Contract
 //! Open runs stay open in Temporal after a cutover, so a direct worker would run their tasks a second time.
@@ -22,20 +24,21 @@ use crate::source::Queue;
 
 /// SDKs end a poll after this long at the latest.
 pub(crate) const POLL_NANOS_MAX: i64 = 70_000 * NANOS_PER_MS;
-/// The pollers that the nodes are asked about at a time.
+/// The most pollers in one request that asks the nodes whether they forwarded those polls.
 const POLLERS_PER_ASK: usize = 5_000;
 
 /// The known state of the direct workers when a cutover has been requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Workers {
     None,
-    /// They have not polled since the request, and may have been stopped.
+    /// The workers have not polled since the request, and may have been stopped.
     Undecided,
     Running,
 }
 
 impl Session<'_> {
-    /// Reports the pollers of these queues whose polls no node has forwarded. The queues were read after `read`.
+    /// Reports the pollers of these queues whose polls no node has forwarded. `read` is a time just before the queues
+    /// were read from Temporal.
     pub async fn find_direct_workers(&self, queues: &[Queue], read: UnixNanos) -> Result<()> {
         let mut direct = Vec::new();
         for pollers in pollers_since(queues, read.saturating_sub(POLL_NANOS_MAX)).chunks(POLLERS_PER_ASK) {
@@ -55,7 +58,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Reports the workers that have polled Temporal after `time`, when no poll was forwarded any more.
+    /// Reports the workers that have polled Temporal after `time`. By then this cluster had stopped forwarding polls,
+    /// so all of these workers are direct.
     pub async fn find_late_workers(&self, time: UnixNanos) -> Result<()> {
         let queues = self.source().await?.read_queues_in_use(BTreeSet::new()).await?;
         let late = findings(
@@ -70,7 +74,8 @@ impl Session<'_> {
 }
 
 impl Workers {
-    /// Judges the findings about direct workers for a cutover that was `requested` then.
+    /// Decides from the findings about direct workers whether they are still running. `requested` is when the cutover
+    /// was requested.
     pub fn of(findings: &[Finding], requested: UnixNanos) -> Self {
         match findings.iter().map(time_of).max() {
             None => Self::None,

@@ -1,4 +1,7 @@
-//! Copies the runs of one workflow id from Temporal into its shard, for the copier and the sweeps.
+//! Copies the runs of one workflow id from Temporal into its shard, for the migration job's copier and sweeps.
+//!
+//! An entity with a dirty marker will be copied again. A run is *refused* if it cannot be migrated until the operator
+//! acts.
 //!
 //! # Contract
 //! An imported event is never read from Temporal again. Any other runs that the event refers to are therefore marked
@@ -19,7 +22,8 @@ use super::writers::Timing;
 use super::{Error, Result};
 use crate::source::{self, Relative, Run, Source};
 
-/// The most runs that one copy takes from Temporal's listing, after a dirty marker has dropped some.
+/// The most runs that one copy takes from Temporal's listing, when a dirty marker was full and has dropped some run
+/// ids.
 const LISTED_RUNS_MAX: usize = 1_000;
 const NAMED_SCHEDULES_MAX: usize = 10_000;
 
@@ -28,7 +32,7 @@ pub(super) struct Workflow<'a> {
     pub session: &'a Session<'a>,
     pub source: Source,
     pub entity: &'a EntityId,
-    /// As in [`Session::copy`].
+    /// The counter of the dirty marker that the caller has read, or 0 if it has read none; see [`Session::copy`].
     pub marker_counter: u64,
     /// The runs that are being copied. They need no dirty marker when one of them names another.
     pub run_ids: Vec<String>,
@@ -42,21 +46,23 @@ enum CurrentRun {
 }
 
 impl Workflow<'_> {
-    /// Copies the current run and those in `run_ids`. `seen` is what the copy has of the first of those.
+    /// Copies the current run and the runs in `run_ids`. `seen` is the import progress of the first run in `run_ids`,
+    /// if the caller has already read it.
     pub async fn copy(mut self, seen: Option<ImportProgress>) -> Result<Copied> {
         let session = self.session;
         let entity = self.entity;
         let mut copied = Copied::default();
-        // In a first copy there is no current run, so `seen` is complete, which saves two reads.
+        // In a workflow's first copy, the shard has no current run yet. `seen` then says all that the shard knows, so
+        // reusing it saves two reads.
         let (inspected_id, local) = match seen.filter(|seen| seen.current_run_id.is_empty()) {
             Some(seen) => (self.run_ids.first().cloned().unwrap_or_default(), seen),
             None => session
-                .inspect(entity, "")
+                .inspect(entity, source::CURRENT_RUN)
                 .await
                 .map(|local| (local.current_run_id.clone(), local))?,
         };
         if self.marker_counter == 0 && local.dirty_marker.is_some() {
-            return Ok(Copied::unsettled("it has a dirty marker"));
+            return Ok(Copied::unsettled("it has changes that have not been copied yet"));
         }
         if local
             .dirty_marker
@@ -116,19 +122,24 @@ impl Workflow<'_> {
         }
     }
 
-    /// Reads Temporal's current run. `local` describes the copy's.
+    /// Reads Temporal's current run. `local` describes the copy's current run.
     async fn read_current(&self, local: &ImportProgress) -> Result<Option<Run>> {
         let workflow_id = self.entity.business_id();
-        // The description is enough to tell that nothing has changed.
+        // Reading the stored state would evict the run from Temporal's cache. So first try the public description,
+        // which is enough to tell that nothing has changed.
         if self.source.evicts_runs()
             && local.is_current_open
-            && let Some(run) = self.source.public().read_unchecked(workflow_id, "").await?
+            && let Some(run) = self
+                .source
+                .public()
+                .read_unchecked(workflow_id, source::CURRENT_RUN)
+                .await?
             && run.run_id == local.current_run_id
             && is_copied(local, &run)
         {
             return Ok(Some(run));
         }
-        Ok(self.source.read_unchecked(workflow_id, "").await?)
+        Ok(self.source.read_unchecked(workflow_id, source::CURRENT_RUN).await?)
     }
 
     async fn copy_earlier(&self, run_id: &str, current: Option<&Run>) -> Result<Copied> {
@@ -175,7 +186,8 @@ impl Workflow<'_> {
         if !run.is_open() && reason.is_none() && (self.marker_counter != 0 || is_recent) {
             self.mark_parent_and_children_dirty(&run).await?;
         }
-        // Without a dirty marker, a crash after the import would forget that the run is unsettled.
+        // Without a dirty marker, a crash after the import would forget that the run is unsettled. So an unsettled run
+        // is imported only once it has a marker.
         let is_recorded = self.marker_counter != 0 || reason.is_none();
         let mut is_waiting = known.is_unsettled;
         if is_recorded && (!is_copied(known, &run) || current == CurrentRun::Replaced) {
@@ -200,7 +212,7 @@ impl Workflow<'_> {
         })
     }
 
-    /// Imports a run's events from `first` on, and its state. The inner error is the shard's.
+    /// Imports a run's events from `first` on, and its state. The inner error is a rejection by the shard.
     async fn import(&self, run: &Run, first: i64) -> Result<std::result::Result<ImportProgress, Rejection>> {
         let session = self.session;
         let _memory = session.memory_for(run).await;
@@ -236,7 +248,8 @@ impl Workflow<'_> {
     /// them without changing this run again.
     async fn mark_parent_and_children_dirty(&self, run: &Run) -> Result<()> {
         let session = self.session;
-        // Until a cutover, the copy of a schedule has no results.
+        // The copy of a schedule includes the result of its last run only during a cutover, so only then does a closed
+        // run make the schedule dirty.
         if let Some(id) = &run.schedule_id
             && session.migration().phase().is_cutting_over()
         {
@@ -265,7 +278,8 @@ impl Workflow<'_> {
             }
         }
         session.mark_runs_dirty(missing).await?;
-        // A recent run also means that the schedule has changed.
+        // An old run marks its schedule only once per session. A recent run marks it every time, because that run also
+        // means that the schedule has changed.
         if let Some(id) = run
             .schedule_id
             .as_ref()
@@ -358,10 +372,11 @@ fn earlier_runs(local_current: &str, mut named: Vec<String>, current: &str) -> V
     named
 }
 
-/// Returns which run of a relative the close of another may have changed. `known` describes the copy of the named run.
+/// Returns the run of a parent or child that may have changed because a run has closed. `known` describes the copy of
+/// the run that `relative` names.
 ///
-/// That is the relative's current run, which may continue the named one. A closed copy is never named again: it would
-/// name the first run in turn, without end.
+/// The affected run is the relative's current run, which may continue the named run. A relative whose copy is closed is
+/// not returned: copying it would mark the closed run dirty in turn, without end.
 fn affected_run(relative: Relative, known: &ImportProgress) -> Option<Relative> {
     let may_be_open = known.is_current_open || (known.current_run_id.is_empty() && !known.exists);
     may_be_open.then(|| Relative {
@@ -370,7 +385,8 @@ fn affected_run(relative: Relative, known: &ImportProgress) -> Option<Relative> 
     })
 }
 
-/// An import that was interrupted between two chunks leaves the copy unsettled, whatever its version.
+/// Returns whether the copy `known` is up to date with `run`. An import that was interrupted between two chunks leaves
+/// the copy unsettled, and so outdated even if its counters match.
 fn is_copied(known: &ImportProgress, run: &Run) -> bool {
     known.exists
         && !known.is_unsettled

@@ -1,6 +1,9 @@
-//! Finds *direct writers*: clients that write to Temporal without passing through this cluster. Before the cutover, a
-//! recent direct write blocks it. After the cutover, such a write is lost, so the job watches Temporal for a while and
-//! tells the operator.
+//! Finds *direct writers*: clients that write to Temporal without passing through this cluster. The *cutover* makes
+//! this cluster the namespace's owner. Before the cutover, a recent direct write blocks it. After the cutover, such a
+//! write is lost, so the job watches Temporal for a while and tells the operator.
+//!
+//! Each node's migration proxy remembers a hash, or *fingerprint*, of every write that it forwards to Temporal. A write
+//! that the job reads from Temporal is *unconfirmed* until the job has asked the nodes for its fingerprints.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,13 +35,13 @@ use crate::source::{self, Listed, Listing, Run};
 /// The most writes that wait to be checked. Further ones are dropped, and their writer is found by a later write.
 const UNCONFIRMED_WRITES_MAX: usize = 10_000;
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a node may be silent before the writes are checked without it.
+/// If a node has not been heard from for this long, the writes are checked without its response.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// A node may have forwarded a call this long after it was last heard, and a source's clock may be this far ahead.
+/// A node may have forwarded a call this long after it was last heard, and Temporal's clock may be this far ahead.
 const SLACK_NANOS: i64 = 1_000 * NANOS_PER_MS;
 /// The last forwarded polls have ended this long after the commit.
 const POLLS_END_NANOS: i64 = 10_000 * NANOS_PER_MS;
-/// The batches at the end of a history in which a write after the cutover is looked for.
+/// How many event batches at the end of a history are searched for a write that came after the cutover.
 const TAIL_BATCHES: i32 = 8;
 
 /// An event or a heartbeat that a client caused. It is a direct write unless a node has forwarded the call.
@@ -55,9 +58,9 @@ pub(super) struct UnconfirmedWrite {
 /// When Temporal recorded a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Timing {
-    /// The migration proxy may have forwarded it.
+    /// The migration proxy may have forwarded the write.
     BeforeCutover,
-    /// It is direct, even if the proxy has forwarded an equal call earlier.
+    /// The write is direct, even if the proxy has forwarded an equal call earlier.
     AfterCutover,
 }
 
@@ -93,7 +96,8 @@ impl Session<'_> {
         }
     }
 
-    /// Likewise remembers the heartbeats of running activities. A worker whose slots are all busy does not poll.
+    /// Remembers the heartbeats of running activities for [`Self::confirm_writers`]. A worker whose task slots are all
+    /// busy does not poll, so only its heartbeats reveal it.
     pub fn add_unconfirmed_heartbeats(&self, run: &Run) {
         for activity in &run.state.activities {
             let [started, time] =
@@ -277,7 +281,8 @@ impl Session<'_> {
                     .await?;
                 self.find_active_schedules().await
             };
-            // The operator may have shut Temporal down, which must not keep the migration from ending.
+            // The operator may have shut Temporal down, which must not keep the migration from ending. So an error is
+            // only reported.
             self.record_outcome(Operation::Watch, outcome.await.as_ref().err());
             if began >= end {
                 return;
@@ -286,7 +291,8 @@ impl Session<'_> {
         }
     }
 
-    /// Reports the schedules that a client has created or resumed in Temporal. The cutover has paused all others.
+    /// Reports the schedules that a client has created or resumed in Temporal. The cutover has paused all other
+    /// schedules.
     async fn find_active_schedules(&self) -> Result<()> {
         for id in self.source().await?.active_schedules(LIST_MAX).await? {
             let message = "was created or resumed in Temporal directly; pause it there, and repeat the change here";
@@ -304,7 +310,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// A direct write is lost if it came after the run was last copied, which may have been well before the commit.
+    /// Searches Temporal's open and recently closed runs for lost writes. A direct write is lost if it came after the
+    /// run was last copied, which may have been well before the commit.
     async fn find_lost_writes(&self, committed: UnixNanos) -> Result<()> {
         for listing in [
             Listing::Open,
@@ -348,7 +355,8 @@ impl Session<'_> {
         };
         let mut events = response.history.unwrap_or_default().events;
         events.retain(|event| source::client_identity(event).is_some());
-        // The newest comes first. If the copy has an event, it has the earlier ones.
+        // The newest event comes first. If the copy has an event, it also has all earlier events, so the search stops
+        // there.
         for event in events {
             let id = event.event_id;
             let time = event.event_time.as_ref().map_or(0, nanos);
@@ -380,14 +388,15 @@ fn remedy_for_lost(event: EventType) -> &'static str {
         | EventType::ActivityTaskCompleted
         | EventType::ActivityTaskFailed
         | EventType::ActivityTaskCanceled => {
-            "; that task may also have run in this cluster, so stop the worker, and check for doubled effects"
+            "; that task may also have run in this cluster, so stop the worker, and check whether its effects \
+             happened twice"
         }
         _ => "; this cluster did not receive that write, so repeat it here",
     }
 }
 
 /// Returns the time from which all forwarded calls are known. Each node has an entry in `ages`: how far back it
-/// remembers its calls, or how long it has been silent, or `None` if it has never been heard.
+/// remembers its calls, or, if it did not respond, how long ago it was last heard from, or `None` if it never was.
 fn forwarding_known_since(now: UnixNanos, ages: impl Iterator<Item = Option<Duration>>) -> UnixNanos {
     let ages = ages.map(|age| {
         age.and_then(|age| i64::try_from(age.as_nanos()).ok())

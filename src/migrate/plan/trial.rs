@@ -16,7 +16,7 @@ pub(super) struct TrialImport {
 }
 
 impl TrialImport {
-    /// `now` is the Unix time in nanoseconds.
+    /// Creates an empty entity in a held namespace. `now` is the Unix time in nanoseconds.
     pub fn new(namespace: &record::Namespace, kind: EntityKind, business_id: &str, now: i64) -> Self {
         Self {
             entity: Entity::new(EntityId::new(&namespace.id, &namespace.name, kind, business_id)),
@@ -31,7 +31,8 @@ impl TrialImport {
         }
     }
 
-    /// Applies the next part, as a cluster with the default limits would. The plan checks a history's size itself.
+    /// Applies the next part of the import, as a cluster with the default limits would. The limits on a history's size
+    /// are lifted, because the plan checks the size itself.
     pub fn apply(&mut self, part: Kind) -> Result<(), Rejection> {
         let context = StepContext {
             now: self.now,
@@ -48,6 +49,7 @@ impl TrialImport {
             feature_level: u32::MAX,
             request_id_version: 0,
         };
+        // The entity sees only this one import and has no dirty marker, so the id is fixed and the counter is 0.
         let import = Import {
             id: 1,
             is_copy: true,

@@ -1,5 +1,6 @@
-//! Finds the migration blockers that concern Temporal's server or the namespace as a whole. The plan and every sweep
-//! run these checks. Individual runs and schedules are checked when they are read.
+//! Finds the migration blockers that concern Temporal's server or the namespace as a whole. `bristlecone migrate plan`
+//! runs these checks, and so does the migration job in each sweep of Temporal's listings. A blocker prevents the
+//! cutover. Individual runs and schedules are checked when they are read.
 
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_proto::EntityKind;
@@ -17,13 +18,13 @@ use tonic::Code;
 use super::names::TASK_QUEUES_MAX;
 use super::{Result, Source, blocker, if_set, is_denied, unless_unimplemented, warning};
 
-/// The runs that listings hide.
+/// The query for the runs that have a `TemporalNamespaceDivision` (a *division*), which listings hide by default.
 pub(super) const DIVIDED_RUNS: &str = "TemporalNamespaceDivision IS NOT NULL";
 /// The divisions of Temporal's workflows behind schedules and deployments.
 const SYSTEM_DIVISIONS: &str = "('TemporalScheduler', 'TemporalSchedulerSentinel', 'TemporalWorkerDeployment')";
 /// A range that includes all ids with a reserved prefix. Older releases do not support `STARTS_WITH`.
 const SYSTEM_IDS: &str = "WorkflowId BETWEEN 'temporal-sys-a' AND 'temporal-sys-z'";
-/// The most runs of one kind that are named.
+/// The most runs that one check reports.
 const NAMED_RUNS_MAX: usize = 20;
 
 impl Source {
@@ -51,7 +52,8 @@ impl Source {
         untested.into_iter().chain(basic).chain(updates).collect()
     }
 
-    /// Returns what prevents a cutover or changes with it, apart from single runs and schedules. It takes a few calls.
+    /// Returns the blockers, and warnings about what a cutover changes, except for those of individual runs and
+    /// schedules. This makes a few calls to Temporal.
     ///
     /// # Errors
     /// A call failed.

@@ -21,7 +21,8 @@ impl Source {
             return Ok(None);
         };
         let mut run = convert(self.namespace_id(), described);
-        // Older releases leave it out. Only a parent and a schedule refer to a chain by it.
+        // Older releases leave out the first run id, so read it from the history. That is needed only if the run has a
+        // parent or a schedule, because they refer to the run by that id.
         if run.relations.first_run_id.is_empty()
             && (run.relations.parent.is_some() || run.schedule_id.is_some())
             && let Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) = self
@@ -133,7 +134,7 @@ pub(super) fn convert(namespace_id: &str, mut described: DescribeWorkflowExecuti
     run
 }
 
-/// Converts a retried workflow task, which has no events. A started one is imported as scheduled, because the run is
+/// Converts a retried workflow task, which has no events. A started task is imported as scheduled, because the run is
 /// copied again until the task has ended.
 fn retried_task(next_event_id: i64, task: &PendingWorkflowTaskInfo) -> record::WorkflowTask {
     record::WorkflowTask {
@@ -145,10 +146,11 @@ fn retried_task(next_event_id: i64, task: &PendingWorkflowTaskInfo) -> record::W
     }
 }
 
-/// The description has no event id, so the importer finds the activity by its own id.
+/// Converts a pending activity. The description has no scheduled event id, so the importer finds the activity by its
+/// activity id.
 fn activity(info: PendingActivityInfo) -> record::Activity {
-    // Temporal clears the time when an attempt ends. The `state` field does not show whether an attempt is running once
-    // a cancellation is requested.
+    // Temporal clears the start time when an attempt ends, so it shows whether an attempt is running. The `state` field
+    // does not show that once a cancellation is requested.
     let started_time = if_set(info.last_started_time);
     let options = info.activity_options.unwrap_or_default();
     let pause = info.pause_info.unwrap_or_default();

@@ -20,14 +20,15 @@ const SERVER_IDENTITIES: [&str; 5] = [
     "temporal-scheduler-",
     "temporal-sys-",
 ];
-/// The fields that old releases wrote, and that Temporal has since removed without a replacement.
+/// The message name and field number of each field that old Temporal releases wrote, and that Temporal has since
+/// removed without a replacement.
 const RETIRED_FIELDS: [(&str, u32); 3] = [
     ("ActivityTaskScheduledEventAttributes", 3),
     ("WorkerVersionStamp", 2),
     ("WorkflowExecutionStartedEventAttributes", 36),
 ];
 
-/// A workflow that another one affects or depends on, in the same namespace.
+/// A workflow that another workflow affects or depends on, in the same namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Relative {
     /// The workflow id.
@@ -36,7 +37,7 @@ pub struct Relative {
     pub run_id: String,
 }
 
-/// Remembers the first field that is not in our protobuf descriptors.
+/// Remembers the message name and number of the first field that is not in our protobuf descriptors.
 #[derive(Debug, Default)]
 struct FirstUnknown(Option<(&'static str, u32)>);
 
@@ -119,8 +120,8 @@ pub fn linked_run_id(event: &HistoryEvent) -> Option<&str> {
     Some(run_id.as_str()).filter(|id| !id.is_empty())
 }
 
-/// Returns the identity of the client or worker whose write caused an event. Returns `None` for what Temporal or
-/// another workflow did, and for the start of a task. A reset has an empty identity.
+/// Returns the identity of the client or worker whose write caused an event. Returns `None` for an event that Temporal
+/// or another workflow caused, and for the start of a task. A reset has an empty identity.
 pub fn client_identity(event: &HistoryEvent) -> Option<&str> {
     let identity = match event.attributes.as_ref()? {
         A::WorkflowExecutionStartedEventAttributes(started)
@@ -153,7 +154,7 @@ pub fn client_identity(event: &HistoryEvent) -> Option<&str> {
     Some(identity.as_str()).filter(|identity| !SERVER_IDENTITIES.iter().any(|own| identity.starts_with(own)))
 }
 
-/// Returns whether a reset wrote the event. The events up to the next workflow task are those that it reapplied.
+/// Returns whether a reset wrote the event. The events up to the next workflow task are those that the reset reapplied.
 pub(crate) fn is_reset(event: &HistoryEvent) -> bool {
     let Some(A::WorkflowTaskFailedEventAttributes(failed)) = &event.attributes else {
         return false;
@@ -164,7 +165,7 @@ pub(crate) fn is_reset(event: &HistoryEvent) -> bool {
 /// Decodes a message without changing it. Also returns its first field that is not in our protobuf descriptors.
 ///
 /// # Errors
-/// Why it is malformed, has text that is not UTF-8, or is nested too deeply to be stored.
+/// The message is malformed, has text that is not UTF-8, or is nested too deeply to be stored.
 pub fn decode_whole<M: Name + Default>(encoded: Bytes) -> std::result::Result<(M, Option<String>), String> {
     let mut unknown = FirstUnknown::default();
     let checked =
@@ -178,7 +179,7 @@ pub fn decode_whole<M: Name + Default>(encoded: Bytes) -> std::result::Result<(M
     ))
 }
 
-/// Decodes a part of `run`, and refuses it if that would lose anything.
+/// Decodes a part of `run`, and refuses it if decoding would drop an unknown field.
 pub(super) fn decode<M: Name + Default>(run: &Run, encoded: Bytes) -> Result<M> {
     match decode_whole(encoded).map_err(|reason| bad_history(run, &reason))? {
         (decoded, None) => Ok(decoded),

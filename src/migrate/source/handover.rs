@@ -1,5 +1,6 @@
-//! Reads and writes the two marks that a cutover leaves in Temporal. The *handover record* says which cluster has taken
-//! the namespace over. The *lock* keeps Temporal from running the namespace afterwards.
+//! Reads and writes the two marks that a *cutover*, the step that makes this cluster a namespace's owner, leaves in
+//! Temporal. The *handover record* says which cluster has taken the namespace over. The *lock* keeps Temporal from
+//! running the namespace afterwards.
 //!
 //! # Contract
 //! The record is an entry in the namespace's data. A cutover writes it before it pauses anything, and checks it again
@@ -30,17 +31,17 @@ const DEPRECATED_KEY: &str = "bristlecone.handover.deprecated";
 const BEGUN: &str = "moving to cluster ";
 const COMMITTED: &str = "moved to cluster ";
 const EARLIER: &str = ", after a move to cluster ";
-/// The reason of a locked queue's rate limit is this, followed by the former rate if it had one.
+/// The prefix of the reason in a locked queue's rate limit. It is followed by the former rate, or by `unlimited`.
 const LOCKED: &str = "Locked after a move to Bristlecone. The former rate was ";
 
-/// The record, with the id of the cluster.
+/// The handover record. Each string is a cluster's id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Handover {
     None,
     /// A cutover has begun. It may have committed.
     Begun(String),
-    /// Like `Begun`, from the moment at which an operator overrides an `earlier` cluster's record. Neither a rollback
-    /// nor an abort removes it, because that cluster may still have the workflows.
+    /// The cluster `by` may move the namespace, because an operator has overridden the record of the cluster `earlier`.
+    /// Neither a rollback nor an abort removes this record, because the earlier cluster may still have the workflows.
     Overridden {
         by: String,
         earlier: String,
@@ -49,7 +50,8 @@ pub(crate) enum Handover {
 }
 
 impl Handover {
-    /// Removes the traces of a handover from a namespace. Returns the record, and whether the lock had deprecated it.
+    /// Removes the record and the lock from `info`, without changing Temporal. Returns the record, and whether the lock
+    /// had deprecated the namespace.
     pub(super) fn take(info: &mut NamespaceInfo) -> (Self, bool) {
         let is_locked = info.data.remove(DEPRECATED_KEY).is_some() && info.state() == NamespaceState::Deprecated;
         if is_locked {
@@ -93,7 +95,7 @@ impl Handover {
         }
     }
 
-    /// Temporal cannot remove a key, so an empty text stands for no record.
+    /// Returns the record as it is stored. Temporal cannot remove a key, so an empty text stands for no record.
     fn text(&self) -> String {
         match self {
             Self::None => String::new(),

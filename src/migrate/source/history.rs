@@ -1,5 +1,6 @@
 //! Reads a run's history from Temporal, one page at a time. Whichever API is used, the events are returned as the
-//! public API would show them.
+//! public API would show them. The migration job and the plan use this. A *batch* is an event batch: the events that
+//! Temporal wrote together.
 //!
 //! # Contract
 //! The batches have consecutive event ids, and end exactly where the state that was read before them ends. Only the
@@ -25,11 +26,13 @@ use super::run::Relations;
 use super::{Ability, Error, Result, Run, Settings, Source, events, namespace, wire};
 use crate::temporal::WORKFLOW_SERVICE;
 
-/// Temporal pages by count. The pages of a history above this size are kept short, to bound their memory.
+/// Temporal limits a page by count, not by size. So the pages of a history above this size are kept short, to bound
+/// their memory.
 const LARGE_BYTES: i64 = 2 << 20;
 const SMALL_HISTORY_PAGE: i64 = 256;
 const LARGE_HISTORY_PAGE_MAX: i64 = 32;
-/// Temporal cannot start in the middle of a history. Above this size, a short tail is read backwards instead.
+/// Temporal cannot start in the middle of a history. So if a history is above this size and at most `TAIL_EVENTS_MAX`
+/// events at its end are wanted, they are read backwards instead.
 const REREAD_BYTES_MAX: i64 = 64 << 10;
 const TAIL_EVENTS_MAX: i64 = 200;
 /// Extra events to request, in case the history grows before the tail is read.
@@ -39,12 +42,12 @@ const TAIL_SLACK: i64 = 16;
 #[derive(Debug)]
 pub struct History {
     source: Source,
-    /// Only its ids, status, sizes and children.
+    /// A copy of the run with only its ids, status, sizes and children.
     run: Run,
     /// The next event to return.
     next_event_id: i64,
     page_size: i32,
-    /// `None` before the first page.
+    /// The token of the next page, or `None` before the first page.
     token: Option<Bytes>,
 }
 
@@ -53,7 +56,7 @@ impl Source {
     pub fn history(&self, run: &Run, from_event_id: i64) -> History {
         let page_size = match run.history_bytes {
             ..=LARGE_BYTES => SMALL_HISTORY_PAGE,
-            // A batch has about three events.
+            // Aim for pages of `LARGE_BYTES`. The page size counts batches, and a batch has about three events.
             bytes => (run.next_event_id.saturating_mul(LARGE_BYTES) / bytes / 3).clamp(1, LARGE_HISTORY_PAGE_MAX),
         };
         let children = if run.is_open() && !self.has_admin {
@@ -90,8 +93,8 @@ impl History {
     ///
     /// # Errors
     /// - [`Error::Call`]: a call failed. `NOT_FOUND` means that the run has been deleted.
-    /// - [`Error::Refused`]: the history has a gap, or something unknown.
-    /// - [`Error::Stale`].
+    /// - [`Error::Refused`]: the history has a gap, or an unknown field or event type.
+    /// - [`Error::Stale`]: an event has a search attribute that was added after the settings were read.
     pub async fn next(&mut self) -> Result<Option<Vec<Batch>>> {
         while self.next_event_id < self.run.next_event_id {
             let (batches, token) = match self.read_tail().await? {
@@ -191,7 +194,7 @@ impl History {
             .raw(WORKFLOW_SERVICE, "GetWorkflowExecutionHistory", &request)
             .await?;
         let page: GetWorkflowExecutionHistoryResponse = events::decode(&self.run, encoded)?;
-        // Temporal can be set to send the stored batches instead.
+        // Temporal can be set to send the stored batches instead of decoded events, so accept both forms.
         let mut batches = self.decode_stored(page.raw_history).await?;
         batches.extend(into_batches(page.history.unwrap_or_default().events));
         Ok((batches, page.next_page_token))
@@ -208,7 +211,8 @@ impl History {
             }
             batches.push(batch);
         }
-        // A field without a name belongs to an attribute that has been removed, or to one that is new to us.
+        // A field without a name belongs to an attribute that has been removed, or to one that was added after we read
+        // the settings. Read them again to tell which.
         if !unnamed.is_empty() {
             let current = namespace::read(&self.source.client).await?;
             if unnamed.iter().any(|field| knows(&current, field)) {
@@ -248,7 +252,7 @@ impl History {
             Some(Attributes::NexusOperationScheduledEventAttributes(scheduled)) => {
                 self.source.names.add_endpoint(&scheduled.endpoint);
             }
-            // The public description of a run does not say in which namespaces its children are.
+            // The public description of a run does not say in which namespaces its children are, so check that here.
             Some(Attributes::ChildWorkflowExecutionStartedEventAttributes(started)) => {
                 let run_id = started
                     .workflow_execution
@@ -276,8 +280,9 @@ impl History {
     }
 }
 
-/// Replaces the names of fields with their aliases, adds the types, and returns the fields that have no name. As in
-/// Temporal, those are dropped only if another field is renamed.
+/// Replaces the field names under which Temporal stores search attributes with the names that clients use, and adds the
+/// types. Returns the fields that belong to no known attribute. As in Temporal, those fields are dropped only if
+/// another field is renamed.
 pub(super) fn rename(settings: &Settings, attributes: &mut SearchAttributes) -> Vec<String> {
     let is_renamed = attributes
         .indexed_fields
@@ -302,7 +307,7 @@ pub(super) fn rename(settings: &Settings, attributes: &mut SearchAttributes) -> 
                 if is_renamed {
                     continue;
                 }
-                // A field of an SQL store is named after its type, as in `Keyword08`.
+                // A field of an SQL store is named after its type, as in `Keyword08`, so take the type from the name.
                 let prefix = name.trim_end_matches(|c: char| c.is_ascii_digit());
                 let mut types = (0..)
                     .map_while(|number| IndexedValueType::try_from(number).ok())

@@ -35,7 +35,7 @@ const READS_MAX: usize = 8;
 /// A worker deployment in our form.
 #[derive(Debug, Clone)]
 pub struct Deployment {
-    /// It has no conflict token.
+    /// The deployment's record, without a conflict token.
     pub record: record::Deployment,
     /// The versions by build id.
     pub versions: BTreeMap<String, WorkerDeploymentVersionInfo>,
@@ -46,9 +46,9 @@ pub struct Deployment {
 pub struct Queue {
     /// Its name and type.
     pub key: QueueKey,
-    /// Its configuration, without the lock of an earlier handover.
+    /// The queue's configuration as it was before any lock (see `is_locked`).
     pub config: TaskQueueConfig,
-    /// Whether it has such a lock.
+    /// Whether an earlier migration has locked the queue in Temporal, by setting its rate limit to zero.
     pub is_locked: bool,
     /// The workers that have polled it in the last few minutes.
     pub pollers: Vec<PollerInfo>,
@@ -64,7 +64,8 @@ impl Queue {
 /// Which deployments and task queue configurations to read.
 #[derive(Debug, Clone, Copy)]
 pub enum Metadata<'a> {
-    /// The listed deployments, the queues that are in use, and all that we have.
+    /// The deployments that Temporal lists, the queues that are in use, and every deployment and queue configuration
+    /// that this cluster has.
     All,
     /// One deployment, or all if the name is empty.
     Deployment(&'a str),
@@ -85,7 +86,8 @@ impl Source {
     ) -> Result<(Vec<meta_call::Kind>, Vec<Queue>)> {
         let id = self.namespace_id();
         let mut changes = Vec::new();
-        // Temporal's listing lags, so a deployment that is not listed may still exist.
+        // Temporal's listing lags, so a deployment that is not listed may still exist. Read each of our deployments by
+        // name too.
         let ours = view.deployments(id).into_iter().flat_map(NamespaceDeployments::iter);
         let mut names: BTreeSet<String> = ours.map(|entry| entry.record.name.clone()).collect();
         let theirs = match part {
@@ -199,7 +201,8 @@ impl Source {
         }))
     }
 
-    /// The role of a version is taken from its summary, which agrees with the routing that was read with it.
+    /// Reads one version, and returns it with its build id. The version's status is taken from its summary, which was
+    /// read together with the deployment's routing, and so agrees with it.
     async fn read_version(
         &self,
         summary: WorkerDeploymentVersionSummary,
@@ -260,7 +263,8 @@ impl Source {
 
     async fn read_queue(&self, name: &str, kind: TaskQueueType) -> Result<Queue> {
         let mut described = unless_invalid(self.describe_queue(name, kind).await)?;
-        // That was the root partition. Each of the others passes one idle poll at a time on to it.
+        // That call described only the root partition. The other partitions forward one idle poll at a time to the
+        // root, so they need to be read only if the root has pollers.
         if !described.pollers.is_empty() {
             for partition in unless_invalid(self.other_partitions(name, kind).await)? {
                 described
@@ -268,7 +272,7 @@ impl Source {
                     .extend(unless_invalid(self.describe_queue(&partition, kind).await)?.pollers);
             }
         }
-        // Our kinds of tasks have the same numbers.
+        // Our `TaskKind` has the same numbers as Temporal's `TaskQueueType`.
         let key = QueueKey {
             namespace_id: self.namespace_id().to_owned(),
             name: name.to_owned(),
@@ -321,7 +325,8 @@ impl Source {
     }
 }
 
-/// Treats a name or a feature that Temporal rejects as missing. A dirty marker can stand for any call of a client.
+/// Treats a name or a feature that Temporal rejects as missing. The name may come from any call that a client made
+/// through this cluster, so it need not be valid.
 pub(super) fn unless_invalid<T: Default>(outcome: Result<T>) -> Result<T> {
     match outcome {
         Err(super::Error::Call(status))
@@ -341,7 +346,7 @@ fn deployment_record(info: WorkerDeploymentInfo) -> record::Deployment {
     record::Deployment {
         name: info.name,
         create_time: info.create_time,
-        // The cutover fences every shard.
+        // The revision counts as propagated, because the cutover makes every shard catch up with the metadata.
         propagated_revision: routing.revision_number,
         routing: Some(routing),
         last_modifier_identity: info.last_modifier_identity,
@@ -399,6 +404,7 @@ pub fn deployment_changes(
         }
     }
     for known in ours.into_iter().flat_map(DeploymentEntry::versions) {
+        // An empty `Imported` deletes the version. With an empty build id, as below, it deletes the deployment.
         if theirs.is_none_or(|theirs| !theirs.versions.contains_key(&known.version.build_id)) {
             changes.push(change(&known.version.build_id, Imported::default()));
         }

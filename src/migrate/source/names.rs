@@ -1,5 +1,6 @@
-//! Collects the names of the task queues and Nexus endpoints that appear while a namespace is read. The job uses them
-//! to copy queue settings, to find direct workers, and to check that the endpoints exist in this cluster.
+//! Collects the names of the task queues and Nexus endpoints that appear while a namespace is read. The migration job
+//! uses them to copy queue settings, to find workers that poll Temporal directly, and to check that the endpoints exist
+//! in this cluster.
 //!
 //! # Contract
 //! Temporal cannot list task queues, and describing a queue makes Temporal load it and write to its database. A queue
@@ -11,18 +12,21 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// The most task queues that are described in one sweep. Each costs three calls.
+/// The most task queues that are described in one sweep of the namespace. Each queue costs three calls, one for each
+/// type.
 pub(super) const TASK_QUEUES_MAX: usize = 10_000;
-/// The most endpoints that are remembered. The migration's record has them all.
+/// The most endpoints that are remembered. All of them are stored in the migration's record.
 const ENDPOINTS_MAX: usize = 100;
 
-/// Clones share the names.
+/// The names that have been collected for one namespace. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct Names(Arc<Mutex<Sets>>);
 
 #[derive(Debug, Default)]
 struct Sets {
+    /// The queues to describe next.
     due_queues: BTreeSet<String>,
+    /// The queues that were described last time.
     described_queues: BTreeSet<String>,
     has_dropped_queues: bool,
     endpoints: BTreeSet<String>,

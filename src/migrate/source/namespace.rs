@@ -1,5 +1,8 @@
 //! Reads a namespace's settings from Temporal, converts them to our namespace record, and reports the settings that
 //! cannot be migrated.
+//!
+//! `Source` calls this when it is opened or refreshed. If an earlier migration has *locked* the namespace by
+//! deprecating it in Temporal, the record shows the namespace as it was before the lock.
 
 use std::collections::BTreeMap;
 
@@ -52,7 +55,7 @@ pub(super) async fn read(client: &Client) -> Result<Settings> {
             findings.push(blocker(
                 "reserved-attribute",
                 subject,
-                "the name is reserved here",
+                "Bristlecone reserves this name",
                 "remove the attribute",
             ));
         }
@@ -144,7 +147,8 @@ async fn read_search_attributes(client: &Client, aliases: &BTreeMap<String, Stri
     };
     let listed: ListSearchAttributesResponse =
         unless_unimplemented(client.operator("ListSearchAttributes", &request).await)?.unwrap_or_default();
-    // With Elasticsearch, the list has the fields of the whole cluster.
+    // With Elasticsearch, the list has the fields of the whole cluster. A field without an alias in this namespace
+    // keeps its own name.
     let named = |(field, kind): (String, i32)| (aliases.get(&field).cloned().unwrap_or(field), kind);
     Ok(listed.custom_attributes.into_iter().map(named).collect())
 }

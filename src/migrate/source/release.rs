@@ -7,7 +7,8 @@
 
 use std::ops::RangeInclusive;
 
-/// The minor versions on which the migration drill has passed, except for [`FAILED`].
+/// The minor versions on which the *drill*, a test that migrates live applications from a real Temporal, has passed,
+/// except for [`FAILED`].
 const TESTED: RangeInclusive<u32> = 22..=32;
 /// On this release, an application of the drill hangs after a node that forwards its calls has crashed.
 const FAILED: u32 = 23;
@@ -25,7 +26,7 @@ pub(crate) enum Ability {
     QueriesInEveryStore,
     /// An update starts over if its run is evicted. In older releases, it waits for a task that never comes.
     UpdatesSurviveEviction,
-    /// A run can be reset while it has children, and no close policy applies to them.
+    /// A run can be reset while it has children, and the reset does not apply their parent close policies.
     ResetWithChildren,
     /// Reading a run's stored state does not evict it from the cache, with its pending queries and updates.
     ReadWithoutEviction,
@@ -38,7 +39,7 @@ pub(crate) enum Ability {
 }
 
 impl Release {
-    /// Parses a version. One of another form counts as newer than all that are known.
+    /// Parses a version. A version that is not of the form `1.MINOR.PATCH` counts as newer than all known releases.
     pub fn of(version: &str) -> Self {
         let minor = version
             .strip_prefix("1.")
@@ -57,7 +58,7 @@ impl Release {
         self.0 >= first
     }
 
-    /// Returns why a namespace cannot move from this release, and the remedy.
+    /// Returns why a namespace cannot be migrated from this release, and the remedy, or `None` if it can.
     pub fn refusal(self) -> Option<(String, String)> {
         if self.0 == FAILED {
             let problem = "applications can hang while a namespace moves from this release";

@@ -1,5 +1,8 @@
 //! [`Run`], the state of one run as read from Temporal, and the checks that decide whether the run can be migrated.
 //! `stored.rs` and `described.rs` do the reading.
+//!
+//! A cutover waits while a run is unsettled, and it is refused while a run has a blocker. A *chain* is a sequence of
+//! runs that continue each other.
 
 use std::collections::BTreeMap;
 
@@ -57,28 +60,30 @@ pub(super) struct Relations {
     pub namespace_id: String,
     pub first_run_id: String,
     pub start_time: Timestamp,
-    /// A reset created it.
+    /// A reset created the run.
     pub is_reset: bool,
     /// A later run continues its chain.
     pub has_successor: bool,
     pub is_cancel_requested: bool,
     /// Only its history shows whether a reset created it, or its cancellation was requested.
     pub needs_history: bool,
-    /// It waits for the outcome of a signal, a cancellation or the start of a child.
+    /// The run waits for the outcome of a signal, a cancellation or the start of a child.
     pub has_unanswered_request: bool,
-    /// The id of the event with the oldest such request. Only the admin service shows it.
+    /// The event id of the oldest unanswered request. Only the admin service shows it.
     pub oldest_request: Option<i64>,
-    /// If the public API shows a running workflow task: when that was scheduled, before any renewal.
+    /// If the public API shows a running workflow task: when the task was first scheduled, before any workflow task
+    /// heartbeat renewed it.
     pub task_began: Option<Timestamp>,
-    /// Only one in the same namespace.
+    /// The run's parent, if it is in the same namespace.
     pub parent: Option<Relative>,
-    /// The children in the same namespace that it has seen start, but not close. The run is the first of the chain.
+    /// The children in the same namespace that the run has seen start, but not close. Each is identified by the first
+    /// run of its chain.
     pub children: Vec<(Relative, ParentClosePolicy)>,
     /// A completion callback is due, and has not been delivered.
     pub has_due_callback: bool,
-    /// It changed between the two calls that read it.
+    /// The run changed between the two calls that read it, so this state may be inconsistent.
     pub is_torn: bool,
-    /// Why it cannot move. Only a failing callback matters once it has closed.
+    /// Why the run cannot be migrated. Once the run has closed, only a failing callback still blocks it.
     pub blocker: Option<Blocker>,
 }
 
@@ -103,14 +108,14 @@ impl Source {
     /// # Errors
     /// A call failed, or the run cannot move.
     pub async fn read_run(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
-        let run = match self.read_unchecked(workflow_id, "").await? {
+        let run = match self.read_unchecked(workflow_id, super::CURRENT_RUN).await? {
             current if run_id.is_empty() || current.as_ref().is_some_and(|current| current.run_id == run_id) => current,
             current => self.read_earlier(workflow_id, run_id, current.as_ref()).await?,
         };
         run.map(|run| self.check_run(&run).map(|()| run)).transpose()
     }
 
-    /// Reads another run than the workflow's `current` one, whether or not it can move.
+    /// Reads a run other than the workflow's `current` run, without checking whether it can be migrated.
     pub(crate) async fn read_earlier(
         &self,
         workflow_id: &str,
@@ -167,7 +172,7 @@ impl Source {
         super::described::convert(self.namespace_id(), described)
     }
 
-    /// Reads a run, whether or not it can move. Temporal's own workflows count as missing.
+    /// Reads a run, without checking whether it can be migrated. Temporal's own workflows count as missing.
     pub(crate) async fn read_unchecked(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
         let execution = WorkflowExecution {
             workflow_id: workflow_id.to_owned(),
@@ -202,8 +207,9 @@ impl Run {
         )
     }
 
-    /// Returns the workflows that this state may have affected, apart from those that its history names: those of its
-    /// buffered events, and once it has closed, its parent and the children to which a close policy applies.
+    /// Returns the workflows that the run may have affected, apart from those that its history names. These are the
+    /// workflows in its buffered events and, once the run has closed, its parent and the children to which a parent
+    /// close policy applies.
     pub fn relatives(&self) -> Vec<Relative> {
         let buffered = self
             .state
@@ -237,7 +243,8 @@ impl Run {
         children.chain(parent).collect()
     }
 
-    /// Returns a number that changes when what keeps the run unsettled has ended, however busy the run is.
+    /// Returns a number that stays the same while the run waits for the same request or workflow task, even if other
+    /// writes change the run. The callers compare it over time to detect a stall.
     pub(crate) fn version(&self) -> i64 {
         self.relations
             .oldest_request
@@ -293,7 +300,8 @@ impl Run {
         }
     }
 
-    /// Refuses the run if the child with this first run is pending, and turns out to be in another namespace.
+    /// Refuses the run if it has a pending child whose first run is `run_id`, and that child's `namespace_id` is not
+    /// the run's own.
     pub(super) fn check_child(&self, namespace_id: &str, run_id: &str) -> Result<()> {
         if namespace_id.is_empty() || namespace_id == self.relations.namespace_id {
             return Ok(());
@@ -308,7 +316,7 @@ impl Run {
         .refusal(self))
     }
 
-    /// Records whether the run is versioned in one of the ways that deployments have replaced.
+    /// Records whether the run is versioned by build id, which worker deployments have replaced. That is a blocker.
     pub(super) fn record_build_id(&mut self, assigned: String, stamp: Option<WorkerVersionStamp>) {
         let stamped = stamp.filter(|stamp| stamp.use_versioning && self.state.versioning.is_none());
         let build_id = Some(assigned)

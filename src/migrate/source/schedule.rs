@@ -1,8 +1,8 @@
 //! Reads schedules from Temporal with `DescribeSchedule`, and recovers the state that the description leaves out.
 //!
 //! A description only counts the buffered actions, and omits backfills. The system workflow that runs the schedule has
-//! both in its memory, and writes them to its history when it continues as new. During a cutover, we signal it to do
-//! that.
+//! both in its memory, and writes them to its history when it continues as new. During a cutover, we signal that
+//! workflow to continue as new. A *CHASM schedule* runs on Temporal's newer scheduler, and has no such workflow.
 
 use std::time::Duration;
 
@@ -31,13 +31,14 @@ use super::{
 };
 use crate::temporal::decode;
 
-/// The workflow behind a schedule has this type. Its id is encoded like that of our entity.
+/// The workflow behind a schedule has this type. Its workflow id is the same as the encoded id of our schedule entity.
 const SCHEDULER_TYPE: &str = "temporal-sys-scheduler-workflow";
-/// An action that starts further from its time than this may be part of a backfill.
+/// An action that starts further from its scheduled time than this may be part of a backfill.
 const ON_TIME_NANOS: i64 = 5_000 * NANOS_PER_MS;
 /// How long a plan watches a schedule that may be running a backfill.
 const BACKFILL_SAMPLE_TIME: Duration = Duration::from_secs(2);
-/// The longest notes that a cutover can keep within its own. Temporal allows 1,000 bytes in all.
+/// The longest notes that a cutover can preserve, since it prefixes them with its own bookkeeping. Temporal allows
+/// 1,000 bytes in all.
 const NOTES_BYTES_MAX: usize = 900;
 
 /// Returns whether Temporal may start actions of this schedule even while it is paused.
@@ -97,7 +98,7 @@ impl Source {
             query: String::new(),
         };
         let page: ListSchedulesResponse = match self.client.workflow("ListSchedules", &request).await {
-            // That is a blocker of its own.
+            // `Source::check` reports a visibility store without queries as a separate blocker.
             Err(_) if !self.has_queries => ListSchedulesResponse::default(),
             page => unless_unimplemented(page)?.unwrap_or_default(),
         };
@@ -152,7 +153,7 @@ impl Source {
     }
 
     /// Checks, without a write, that no backfill is starting workflows that may overlap. A description omits backfills,
-    /// so this watches whether the schedule keeps starting such workflows far from their times.
+    /// so this watches whether the schedule keeps starting such workflows far from their scheduled times.
     ///
     /// # Errors
     /// A call failed, or there is such a backfill.
@@ -200,7 +201,7 @@ impl Source {
         }
         schedule.buffered = state.buffered_starts;
         schedule.backfills = state.ongoing_backfills;
-        // Temporal does not follow workflows that may overlap.
+        // Temporal does not track the results of workflows that may overlap, so there is no result to read.
         if overlaps(ScheduleOverlapPolicy::Unspecified) {
             return Ok(());
         }
@@ -214,11 +215,12 @@ impl Source {
         let closed = if is_running {
             None
         } else {
-            self.read_unchecked(&first.workflow_id, "").await?
+            self.read_unchecked(&first.workflow_id, super::CURRENT_RUN).await?
         };
         let closed = closed.filter(|run| !run.is_open() && run.relations.first_run_id == first.run_id);
         let result = self.last_result(first, closed.as_ref()).await?;
-        // Temporal notices a failure late, and does not act on it while the cutover has paused the schedule.
+        // Temporal notices a failure late, and does not act on it while the cutover has paused the schedule. So apply
+        // `pause_on_failure` to the copy here.
         let paused_since = nanos(&schedule.processed.unwrap_or_default()) - ON_TIME_NANOS;
         let is_new = |run: &Run| {
             action.start_workflow_status() == WorkflowExecutionStatus::Running
@@ -239,7 +241,8 @@ impl Source {
     }
 
     async fn read_scheduler(&self, id: &str, info: &ScheduleInfo) -> Result<wire::ScheduleState> {
-        // An unfinished backfill has buffered, skipped or started some of its actions.
+        // An unfinished backfill has buffered, skipped or started some of its actions. Without any of those signs, the
+        // scheduler's workflow need not be signaled.
         let may_have_work =
             info.buffer_size > 0 || info.overlap_skipped > 0 || info.recent_actions.iter().any(is_off_time);
         let scheduler = if may_have_work { self.scheduler(id).await? } else { None };
@@ -356,7 +359,8 @@ fn is_off_time(action: &ScheduleActionResult) -> bool {
     started.abs_diff(due) > ON_TIME_NANOS.unsigned_abs()
 }
 
-/// Temporal does not list the workflows that may overlap as running.
+/// Returns whether the last action started far from its scheduled time, and is not listed as running. Temporal does not
+/// list workflows that may overlap as running, so this suggests a backfill of such workflows.
 fn may_be_backfilling(info: &ScheduleInfo) -> bool {
     let is_listed = |run: &WorkflowExecution| info.running_workflows.contains(run);
     info.recent_actions

@@ -1,6 +1,6 @@
 //! Decides whether a run is *unsettled*: Temporal has yet to deliver one of its effects to another run, such as a
-//! child's result or a parent close policy. A cutover waits until no run is unsettled, because the effect would be
-//! lost.
+//! child's result or a parent close policy. A cutover waits until no run is unsettled, because the effect would
+//! otherwise be lost. The migration job and the plan call this module.
 //!
 //! # Contract
 //! Temporal keeps such effects in queues that cannot be read, so they are inferred from the state at both ends. The
@@ -57,7 +57,8 @@ impl Source {
             let may_hide_events = run.has_workflow_task && !self.has_admin;
             return Ok(may_hide_events.then(|| "a workflow task is running, which hides new events".to_owned()));
         }
-        // Temporal neither reports a run that a reset has ended, nor applies its close policies.
+        // If a reset has ended the run, Temporal neither reports that to the parent nor applies the close policies, so
+        // nothing is in flight.
         if run.status == WorkflowExecutionStatus::Terminated
             && !run.state.reset_run_id.is_empty()
             && self.has(Ability::ResetWithChildren)
@@ -85,7 +86,8 @@ impl Source {
         Ok(None)
     }
 
-    /// Returns whether Temporal has yet to report the close of `child` to `parent`, or to the run that it was reset to.
+    /// Returns whether Temporal has yet to report the close of `child` to `parent`, or to the run that the parent was
+    /// reset to.
     async fn awaits_close_report(&self, parent: &Relative, child: &Run) -> Result<bool> {
         let closed = |run: &Run| nanos(&run.close_time.unwrap_or_default());
         let mut run_id = parent.run_id.clone();
@@ -119,7 +121,7 @@ impl Source {
         if policy == ParentClosePolicy::Abandon {
             return Ok(false);
         }
-        let current = self.read_relative(&child.workflow_id, "").await?;
+        let current = self.read_relative(&child.workflow_id, super::CURRENT_RUN).await?;
         // Temporal applies no policy to a child that its parent has inherited through a reset.
         let is_own = |run: &Run| {
             run.relations
@@ -142,7 +144,9 @@ impl Source {
                     event.event_type() == EventType::WorkflowExecutionCancelRequested;
             }
         }
-        // A child can outlive the policy: through a reset, or by continuing as new after it was asked to cancel.
+        // A child can outlive the policy: through a reset, or by continuing as new after it was asked to cancel. So the
+        // policy counts as pending only if the child's run did not start too long after the parent closed. `later` is
+        // that delay.
         let later = nanos(&current.relations.start_time) - nanos(&parent.close_time.unwrap_or_default());
         Ok(match policy {
             ParentClosePolicy::RequestCancel => !current.relations.is_cancel_requested && later <= 0,
@@ -157,7 +161,8 @@ impl Source {
         })
     }
 
-    /// Reads a parent or a child, without evicting it while it is open.
+    /// Reads a parent or a child, through the public API if the admin service would evict the open run from Temporal's
+    /// cache.
     async fn read_relative(&self, workflow_id: &str, run_id: &str) -> Result<Option<Run>> {
         if self.evicts_runs()
             && let Some(open) = self

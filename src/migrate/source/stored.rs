@@ -1,5 +1,7 @@
 //! Reads a run's stored state (Temporal's *mutable state*) through Temporal's admin service, and converts it to a
 //! [`Run`].
+//!
+//! A migration reads runs this way unless it is limited to the public API, which `described.rs` uses.
 
 use bristlecone_proto::entity::RunState;
 use bristlecone_proto::record;
@@ -48,7 +50,8 @@ impl Source {
             let Some(described) = self.describe(run.execution()).await? else {
                 return Ok(None);
             };
-            // An operation that has ended in between is in neither this history nor that description.
+            // A Nexus operation that ended between the two calls is in neither the stored state's history nor the
+            // description. So if the run has changed, flag it to be read again.
             let transitions = described
                 .workflow_execution_info
                 .as_ref()
@@ -108,7 +111,8 @@ fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
         start_time,
         ..RunState::default()
     };
-    // Temporal keeps them in a set, so their order differs from read to read.
+    // Temporal keeps these ids in a set, so their order differs from read to read. Sort them to make the state
+    // repeatable.
     state.signal_request_ids.sort();
     if state.request_ids.is_empty() && !execution.create_request_id.is_empty() {
         let event_type = EventType::WorkflowExecutionStarted.into();
@@ -187,7 +191,8 @@ fn convert(workflow_id: String, stored: MutableState) -> Result<Run> {
     Ok(run)
 }
 
-/// A speculative task is left out. It belongs to an update that is not accepted yet, which its caller sends again.
+/// Converts the pending workflow task. A speculative task is left out. It belongs to an update that is not accepted
+/// yet, which its caller sends again.
 fn workflow_task(info: &ExecutionInfo) -> Option<record::WorkflowTask> {
     if info.workflow_task_scheduled_event_id == 0 || info.workflow_task_type == wire::SPECULATIVE_TASK {
         return None;

@@ -41,15 +41,15 @@ pub struct GetWorkflowExecutionRawHistoryRequest {
     pub namespace_id: String,
     #[prost(message, optional, tag = "2")]
     pub execution: Option<WorkflowExecution>,
-    /// Temporal requires it, but starts at event 1 unless it also gets an event version above 0.
+    /// Temporal requires this field, but starts at event 1 unless it also gets an event version above 0.
     #[prost(int64, tag = "3")]
     pub start_event_id: i64,
-    /// In batches.
+    /// The page size, in event batches.
     #[prost(int32, tag = "7")]
     pub maximum_page_size: i32,
     #[prost(bytes = "bytes", tag = "8")]
     pub next_page_token: Bytes,
-    /// Where the V2 of the method, which is otherwise the same, has the namespace's id.
+    /// The namespace's id for `GetWorkflowExecutionRawHistoryV2`, whose request is otherwise the same.
     #[prost(string, tag = "9")]
     pub v2_namespace_id: String,
 }
@@ -69,7 +69,7 @@ pub struct DescribeMutableStateRequest {
     pub namespace: String,
     #[prost(message, optional, tag = "2")]
     pub execution: Option<WorkflowExecution>,
-    /// Without it, the call evicts the run from Temporal's cache, with its updates and queries.
+    /// Unless this is set, the call evicts the run from Temporal's cache, with its updates and queries.
     #[prost(bool, tag = "3")]
     pub skip_force_reload: bool,
 }
@@ -122,7 +122,7 @@ pub struct ExecutionInfo {
     pub parent_run_id: String,
     #[prost(string, tag = "9")]
     pub task_queue: String,
-    /// Later releases have it in the execution state.
+    /// Later releases have the start time in `ExecutionState` instead.
     #[prost(message, optional, tag = "20")]
     pub start_time: Option<Timestamp>,
     #[prost(int64, tag = "23")]
@@ -331,7 +331,7 @@ impl_message!(
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ScheduleState {
-    /// Our record has the same numbers.
+    /// Temporal's message has the same field numbers as our `ScheduleBuffered`, so it is decoded as that type.
     #[prost(message, repeated, tag = "4")]
     pub buffered_starts: Vec<ScheduleBuffered>,
     #[prost(message, repeated, tag = "10")]

@@ -1,7 +1,8 @@
 //! Recognizes the errors from Temporal that cannot be told apart by their status code alone.
 //!
 //! # Contract
-//! This is the only module that matches Temporal's error messages. Check the texts when a release of Temporal is added.
+//! This is the only module that matches Temporal's error messages. Check the texts when support for a new Temporal
+//! release is added.
 
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::Rejection;
@@ -12,7 +13,7 @@ const NOT_TEMPORAL: &str = "that server is Bristlecone; --temporal-address must 
                             must not be a name that is switched to this cluster. Repeat the `migrate` command with \
                             another address";
 
-/// Returns a node's response to a call that was meant for Temporal.
+/// Returns the error with which a Bristlecone node rejects a call that was meant for Temporal.
 pub fn not_temporal() -> Status {
     Status::failed_precondition(NOT_TEMPORAL)
 }

@@ -1,4 +1,7 @@
 //! Connections to Temporal over gRPC, with TLS and an API key if the endpoint has them.
+//!
+//! Migrations, exports and the forwarding of clients' calls dial through [`SystemDialer`]. Long polls and short calls
+//! use separate pools of HTTP/2 connections, or *channels*, so that a short call never queues behind long polls.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -28,8 +31,8 @@ use tower::ServiceExt;
 use super::pool::Pool;
 use super::{Call, Dialer, MIGRATION_HEADER, RESPONSE_BYTES_MAX, Temporal};
 
-/// A call that times out after this much silence replaces the silent channels. TCP takes many minutes to notice that
-/// its peer has vanished.
+/// If a call times out on a channel that has carried no response for this long, all such channels in its pool are
+/// replaced. TCP takes many minutes to notice that its peer has vanished.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Connects over the operating system's network.
@@ -73,7 +76,7 @@ impl Dialer for SystemDialer {
 /// Checks that the endpoint accepts connections with its TLS settings.
 ///
 /// # Errors
-/// Says whether it is unreachable, or which flag to change.
+/// The text says that the endpoint is unreachable, or which flag to change.
 pub async fn check_connection(endpoint: &TemporalEndpoint) -> Result<(), String> {
     let connector = connector(endpoint).map_err(|error| format!("{error:#}"))?;
     connector
@@ -100,7 +103,8 @@ impl Temporal for Connection {
                 .await
                 .map_err(|_| timed_out())?
             {
-                // Only a status that was made on this side has a source. Its code is arbitrary.
+                // A status has an error source only if our own client created it, and did not receive it from Temporal.
+                // Its code is then arbitrary, so replace it with a timeout or a connection error.
                 Err(status) if status.source().is_some() && Instant::now() >= deadline => Err(timed_out()),
                 Err(status) if status.source().is_some() => Err(self.broken(&status)),
                 outcome => {
@@ -143,7 +147,8 @@ impl Connection {
         Ok(grpc.unary(request, path, RawCodec).await?.into_inner())
     }
 
-    /// Returns the error for a timeout, and replaces the silent channels. Calls in flight keep the old ones.
+    /// Returns the error for a timeout, and, if `channel` has been silent for `SILENCE_MAX`, removes all silent
+    /// channels from the pool. Calls in flight keep their channels.
     fn timed_out(&self, pool: &Mutex<Pool<Channel>>, channel: &Channel) -> Status {
         let is_alive = |channel: &Channel| channel.heard.lock().elapsed() < SILENCE_MAX;
         if !is_alive(channel) {
@@ -168,7 +173,7 @@ impl Connection {
 
 /// Charges a response to the memory of the current call as soon as its length has arrived, before it is buffered.
 fn charged(body: Body) -> Body {
-    // A flag for compression, and the length.
+    // A gRPC message begins with five bytes: a compression flag, and its length in four bytes.
     let mut prefix = Vec::with_capacity(5);
     Body::new(StreamBody::new(BodyStream::new(body).map(move |frame| {
         let frame = frame?;

@@ -8,7 +8,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// HTTP/2 recommends a limit of at least 100, and nginx has 128.
+/// The pool opens one connection for this many calls in flight. HTTP/2 recommends that servers allow at least 100
+/// concurrent streams, and nginx allows 128.
 const CALLS_PER_CONNECTION: usize = 32;
 const CONNECTIONS_MIN: usize = 4;
 const CONNECTIONS_MAX: usize = 512;
@@ -22,12 +23,14 @@ impl<C> Pool<C> {
         Self(VecDeque::new())
     }
 
-    /// Returns the connection for the next call, which must keep it until it ends.
+    /// Returns the connection for the next call, and the caller must keep the `Arc` until the call ends, because the
+    /// reference count is the connection's load.
     pub fn acquire<E>(&mut self, open: impl FnOnce() -> Result<C, E>) -> Result<Arc<C>, E> {
         let calls = |connection: &Arc<C>| Arc::strong_count(connection) - 1;
         let needed = (self.0.iter().map(calls).sum::<usize>() / CALLS_PER_CONNECTION + 1).max(CONNECTIONS_MIN);
         if self.0.len() > 2 * needed {
-            // It closes once its calls have ended.
+            // Shrink only at twice the needed size, by one connection per call. The dropped connection closes once its
+            // calls have ended.
             self.0.pop_front();
         }
         let least_busy = self

@@ -1,7 +1,8 @@
 //! The identity of a data directory, and the marker files that make a first start crash-safe.
 //!
 //! [`DataDir`] reads and writes the small files listed below, for startup, recovery and the CLI's offline commands. The
-//! identity says which node of which cluster the directory belongs to. Its *incarnation* counts the node's starts.
+//! identity says which node of which cluster the directory belongs to. Its *incarnation* counts the node's starts. A
+//! *promise* is a node's agreement to be one of a cluster's first members.
 //!
 //! # Contract
 //! ```text
@@ -19,8 +20,8 @@
 //! ```
 //! Files that the node did not create are never changed or removed, even if they have one of these names.
 //!
-//! Each start is recorded first in the log and then in `identity`. Comparing the two detects when one of them is stale
-//! or comes from another node.
+//! Each start is recorded first in the log and then in `identity`. Comparing the two records shows whether the log or
+//! the identity is stale or comes from another node.
 //!
 //! | crash after | state on disk | recovery |
 //! | --- | --- | --- |
@@ -47,7 +48,7 @@ use crate::config::Role;
 const MAGIC: &[u8; 8] = b"BCNODE01";
 /// Version of the data directory layout.
 pub(super) const FORMAT: u32 = 4;
-/// The log stores the record of the last start as the vote of this pseudo-group.
+/// The log stores the record of the last start as the vote of this group id, which no Raft group has.
 const START_RECORD: u64 = 0;
 
 /// Read limit for the identity and marker files. The identity of a first member holds the initial metadata.
@@ -93,7 +94,7 @@ impl DataDir {
     /// The directory cannot be created.
     pub fn new(vfs: Arc<dyn Vfs>, dir: &Path) -> anyhow::Result<Self> {
         vfs.create_dir_all(dir)
-            .with_context(|| format!("data directory {}", dir.display()))?;
+            .with_context(|| format!("cannot create the data directory {}", dir.display()))?;
         Ok(Self {
             vfs,
             dir: dir.to_path_buf(),
@@ -212,8 +213,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// Checks that `identity` and the log belong together, advances the incarnation in `identity`, and persists it in
-    /// the log. The caller must then write the identity.
+    /// Checks that `identity` and the log belong together, advances the incarnation in `identity`, and persists the new
+    /// incarnation in the log. The caller must then write the identity.
     ///
     /// # Errors
     /// The log belongs to another node, is older than the identity, or cannot be written.
@@ -247,7 +248,7 @@ impl DataDir {
         );
 
         // The identity file may be stale, in which case only its incarnation is wrong. Continue from the higher of the
-        // two incarnations, because peers would reject one that was used before.
+        // two incarnations, because peers would reject an incarnation that was used before.
         identity.incarnation = identity.incarnation.max(logged) + 1;
 
         let cluster_id = identity.cluster_id.clone();
@@ -266,7 +267,9 @@ impl DataDir {
             record.encode_to_vec().into(),
             Box::new(move |result| drop(done.send(result))),
         );
-        Ok(saved.await.context("the log has stopped")??)
+        Ok(saved
+            .await
+            .context("cannot record this start, because the Raft log has stopped; see the earlier errors")??)
     }
 
     /// Prepares a directory for its first start, before anything in it is opened: discards the files of an interrupted
@@ -324,13 +327,15 @@ impl DataDir {
             }
             return Ok(None);
         };
+        // Check that the keyring, if there is one, is readable.
         self.keyring()?;
         let has_log = self.list(&self.log())?.iter().any(|name| is_log_file(name));
         ensure!(has_log, "{} holds no log: {REPLACE_ADVICE}", self.log().display());
         Ok(Some(identity))
     }
 
-    /// Reads the description of restored rows. Returns `None` if there are none, or a node has adopted them.
+    /// Reads the description of restored rows. Returns `None` if the directory has no restored rows, or if a node's
+    /// first start has already made them part of its Raft groups or deleted them.
     ///
     /// # Errors
     /// The file is unreadable, corrupt, or of an unsupported feature level.
@@ -401,7 +406,7 @@ impl DataDir {
     }
 
     /// Marks the directory as the target of a restore, and discards what an interrupted restore or first start left.
-    /// The caller has checked that it has neither an identity nor a complete restore.
+    /// The caller has checked that the directory has neither an identity nor a complete restore.
     ///
     /// # Errors
     /// The directory has any other contents.
@@ -445,7 +450,7 @@ impl DataDir {
         self.write_record(RESTORED_FILE, restored)
     }
 
-    /// Removes the description of restored rows, once the node has adopted or deleted them.
+    /// Removes the description of restored rows, once the rows belong to the node's Raft groups or have been deleted.
     ///
     /// # Errors
     /// An I/O error.
@@ -464,7 +469,7 @@ impl DataDir {
         )?)
     }
 
-    /// Reads the last promise to create a cluster. It has no candidates if there was none.
+    /// Reads the last promise to create a cluster. If the node has made no promise, the result has no candidates.
     ///
     /// # Errors
     /// The file is unreadable or corrupt.
@@ -480,7 +485,7 @@ impl DataDir {
         self.write_record(PROMISE_FILE, promise)
     }
 
-    /// Reads the record of the current and recent repairs. It is empty if there were none.
+    /// Reads the record of the current and recent repairs. The record is empty if there were no repairs.
     ///
     /// # Errors
     /// The file is unreadable or corrupt.
@@ -567,7 +572,8 @@ impl DataDir {
         self.replace(name, &bytes)
     }
 
-    /// Checks that restored rows can be started, and discards the log of an interrupted first start. The rows stay.
+    /// Checks that a node can start from the restored rows, and discards the log of an interrupted first start. The
+    /// rows stay.
     fn prepare_restored(&self, restored: &RestoredData, role: &Role) -> anyhow::Result<()> {
         let dir = self.dir.display();
         self.require_complete(restored)?;

@@ -2,8 +2,9 @@
 //!
 //! # Contract
 //! Every write maintains all indexes, so only a run that has not changed since the upgrade is missing index rows. The
-//! metadata leader has the slots rebuilt one slice at a time, and saves its position in the metadata. Searches use the
-//! new indexes only after the last slot. A rebuild is idempotent, so a new leader repeats what was not saved.
+//! metadata leader asks the shards to rebuild the index rows of each slot in turn, one *slice* (a limited range of
+//! keys) per call, and saves its position in the metadata. Searches use the new indexes only after the last slot. A
+//! rebuild is idempotent, so a new leader repeats what was not saved.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The position is saved after the first slot that ends this long after the last save.
+/// Minimum interval between saves of the position. The position is saved only at the end of a slot.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The background job that builds new indexes.
@@ -72,8 +73,10 @@ impl Indexing {
                 .jobs()
                 .set_progress(Self::JOB, &format!("{slot} of {SLOTS} slots"));
             let deadline = Instant::now() + CALL_TIMEOUT;
+            // Audit all namespaces (the empty id), and rebuild their indexes (`true`).
             let report = self.visibility.audit_slice("", from, true, deadline).await?;
-            // The shard stops rebuilding at the deadline. Otherwise, only corrupt runs are left.
+            // The shard stops rebuilding at the deadline, so repeat a slice whose call took that long. After a faster
+            // call, only corrupt runs are left unindexed, so move on.
             if Instant::now() >= deadline {
                 continue;
             }
@@ -100,7 +103,7 @@ impl Indexing {
     }
 }
 
-/// A node whose replica of the metadata is still empty has nothing to do.
+/// Returns whether the indexes must be built. A node whose replica of the metadata is still empty has nothing to do.
 fn is_due(view: &MetaView) -> bool {
     !view.cluster.cluster_id.is_empty() && view.cluster.index_version < INDEX_VERSION
 }

@@ -1,8 +1,10 @@
 //! Removes the data of deleted namespaces, and the copies of aborted migrations.
 //!
+//! A *sweep* is one pass through all slots over one kind of data: runs, outbox messages or entities.
+//!
 //! # Contract
 //! The metadata leader asks all shards for the remaining data of a deleted namespace, a page at a time, and removes
-//! that data until nothing is left. Then it removes the namespace's record. Each page continues where the last one
+//! that data until nothing is left. Then it removes the namespace's record. Each page continues where the previous page
 //! ended, and the namespaces take turns, one page each. A new leader begins at the first slot again, and finds only
 //! what is left.
 //!
@@ -11,7 +13,7 @@
 //! | Wait for the delete delay, then make the deletion final | An undelete must restore all of the data or fail |
 //! | Fence every shard | A leader with stale metadata could add rows that would never be removed |
 //! | Delete runs, terminating open ones first | Parents in other namespaces learn that their children ended |
-//! | Purge entities without runs, once their outboxes are empty | Other entities may be waiting for those messages |
+//! | Purge entities without runs, once outboxes are empty or `OUTBOX_GRACE` ends | Others may wait for those messages |
 //! | Remove the namespace's record | The namespace's id is needed until its last row is gone |
 
 use std::collections::BTreeMap;
@@ -57,9 +59,9 @@ pub struct NamespaceDeletion {
 #[derive(Debug)]
 struct Progress {
     sweep: Sweep,
-    /// Whether the sweep has found anything.
+    /// Whether the current sweep has found any data.
     has_found: bool,
-    /// When the namespace was first seen without runs.
+    /// When a sweep first found no runs in the namespace. [`OUTBOX_GRACE`] counts from this time.
     without_runs_since: Option<Instant>,
 }
 
@@ -82,7 +84,8 @@ impl LeaderJob for NamespaceDeletion {
                     continue;
                 }
                 let describe = |rejection: Rejection| format!("namespace {}: {}", namespace.name, rejection.message);
-                let continues = if namespace.former.is_some() {
+                let can_be_undeleted = namespace.former.is_some();
+                let continues = if can_be_undeleted {
                     self.close_undelete_window(namespace).await.map(|()| false)
                 } else {
                     let mut progress = match self.unfinished.remove(&namespace.id) {
@@ -142,6 +145,7 @@ impl NamespaceDeletion {
         if self.clocks.wall() < until || !self.clocks.is_trusted() {
             return Ok(());
         }
+        // `former` has the name and state that an undelete restores, so clearing it makes the deletion final.
         let finalize = meta_call::Kind::PutNamespace(record::Namespace {
             former: None,
             ..namespace.clone()
@@ -161,6 +165,7 @@ impl NamespaceDeletion {
     /// Deletes one page of a namespace's data. Returns whether to continue with the next page immediately.
     async fn delete_page(&self, namespace: &record::Namespace, progress: &mut Progress) -> Result<bool> {
         let table = progress.sweep.table();
+        // Outbox messages are only waited for, so it is enough to find one.
         let limit = if table == Table::Outbox { 1 } else { PAGE_SIZE };
         if !progress.sweep.is_finished() {
             let items = self
@@ -176,7 +181,9 @@ impl NamespaceDeletion {
                 return Ok(true);
             }
         }
-        // Only a sweep that finds nothing shows that all removals have succeeded.
+        // Choose the table to sweep next, and whether to continue immediately or after a pause. Only a sweep that finds
+        // nothing shows that all removals have succeeded, so start again with the runs after a sweep that has removed
+        // anything.
         let (next, continues) = match (table, progress.has_found) {
             (Table::Runs | Table::Entities, true) => (Table::Runs, true),
             (Table::Runs, false) => {
@@ -198,6 +205,7 @@ impl NamespaceDeletion {
                 if self.meta.view().namespace_by_id(&namespace.id).is_none() {
                     tracing::info!(namespace = namespace.name, "namespace removal completed");
                 }
+                // `pass` drops this progress once the record is gone. If the record remains, the sweeps start again.
                 (Table::Runs, false)
             }
         };
@@ -214,8 +222,9 @@ impl NamespaceDeletion {
                 let entity = EntityId {
                     namespace_id: namespace.id.clone(),
                     encoded_id: encoded_id.clone(),
-                    // Leave the name empty. If the rename during deletion failed, the namespace still has its original
-                    // name, and shards reject requests that carry that name.
+                    // Leave the name empty, so that shards do not check it. `DeleteNamespace` renames a namespace to
+                    // free its name. If that rename failed, the namespace still has its original name, and shards
+                    // reject an entity id with that name.
                     namespace: String::new(),
                 };
                 let removed = if run_id.is_empty() {
@@ -248,7 +257,8 @@ impl NamespaceDeletion {
 }
 
 /// Returns whether `DeleteNamespace` was called. A namespace that was only updated to the deleted state is closed to
-/// clients, but keeps its data. An aborted migration loses its data too.
+/// clients, but keeps its data. Also returns true for the namespace of an aborted migration, whose copied data must be
+/// removed.
 fn is_deleted(namespace: &record::Namespace) -> bool {
     (namespace.state() == NamespaceState::Deleted && namespace.deleted.is_some())
         || namespace.migration_phase() == Phase::Discarding

@@ -1,10 +1,13 @@
 //! The background job that applies a new workflow limit to the runs that were already open when the limit was set.
 //!
+//! A workflow limit caps the number of running workflows. Each running workflow that counts towards the limit holds a
+//! permit.
+//!
 //! # Contract
 //! The metadata leader first fences the shards, which makes them use current metadata, so every run that starts later
 //! is subject to the limit. It then lists the open runs, sends each one `CountWorkflow` to give it a permit, and
 //! finally clears the limit's `is_counting` flag. Every step is idempotent, so a new leader starts over. Several limits
-//! are counted concurrently, one page of runs per turn.
+//! are counted concurrently, each one page of runs at a time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +43,7 @@ pub struct WorkflowCounting {
     unfinished: BTreeMap<Limit, Progress>,
 }
 
-/// One version of a limit that is counting.
+/// One version of a limit whose `is_counting` flag is set.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Limit {
     namespace: String,
@@ -124,7 +127,8 @@ impl WorkflowCounting {
             .visibility
             .list(namespace_id, &filter, PAGE_SIZE, after, call_deadline())
             .await?;
-        // More permits would take too much memory. No run is dequeued while there are that many.
+        // Stop counting at `RUNNING_MAX`, because more permits would take too much memory. No waiting run is started
+        // while that many permits are held.
         let continues = progress.permits < RUNNING_MAX && !planted!(EarlierRunsUncounted);
         if continues && let Some(last) = page.rows.last().map(|row| row.sort_key.clone()) {
             let runs: Vec<Visibility> = page.rows.into_iter().filter_map(|row| row.visibility).collect();
@@ -165,7 +169,7 @@ impl WorkflowCounting {
     }
 }
 
-/// Returns the limits that are counting, except those of deleted namespaces.
+/// Returns the limits whose `is_counting` flag is set, except those of deleted namespaces.
 fn counting(view: &MetaView) -> Vec<Limit> {
     let mut limits = Vec::new();
     for (namespace_id, _, record) in view.concurrency_limits().iter() {

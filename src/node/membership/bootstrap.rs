@@ -1,9 +1,12 @@
 //! Establishes a node's identity: reads it from the data directory, bootstraps a new cluster, or joins an existing one.
 //!
+//! Startup calls these functions. Each of a cluster's first members gets the same `Founding` record, which is the
+//! cluster's initial metadata.
+//!
 //! # Contract
-//! A node that joins writes its identity as soon as it has a log. A first member of a new cluster writes it after it
-//! has created its Raft groups, so an interrupted first start leaves either all of them or nothing. In both cases, the
-//! node makes no connection as a member until its identity is written.
+//! A node that joins writes its identity as soon as it has a log. A first member writes its identity after it has
+//! created its Raft groups, so a directory with an identity has all of those groups. In both cases, the node makes no
+//! connection as a member until its identity is written.
 
 use std::time::Duration;
 
@@ -54,7 +57,7 @@ pub(crate) struct Startup {
     pub is_new: bool,
     /// The members, if this node's own metadata cannot be expected to list them yet.
     pub members: Vec<Member>,
-    /// The built-in CA, if the node has just received it by joining.
+    /// The cluster's built-in certificate authority for TLS between nodes, if the node has just received it by joining.
     pub authority: Option<Authority>,
 }
 
@@ -118,7 +121,9 @@ pub(crate) async fn obtain_identity(node: Newcomer<'_>, joins: &JoinHandler) -> 
     let restored = restored_start::begin(node.config, node.env).await?;
     let restored = restored.as_ref();
     match node.config.role {
-        Role::Restart => bail!("the data directory has no identity"),
+        Role::Restart => {
+            bail!("the data directory has no identity file: use --bootstrap to create a cluster, or --join to join one")
+        }
         Role::Bootstrap {
             shards,
             replication_factor,
@@ -140,8 +145,8 @@ pub(crate) async fn obtain_identity(node: Newcomer<'_>, joins: &JoinHandler) -> 
     }
 }
 
-/// Joins the seeds' cluster, or creates one with them. `key` identifies this node to them. Dropping the future leaves
-/// the node in no cluster.
+/// Joins the seeds' cluster, or creates one with them. `key` identifies this node to the seeds. Dropping the future
+/// leaves the node in no cluster.
 ///
 /// # Errors
 /// Joining or bootstrapping was permanently rejected.
@@ -187,7 +192,7 @@ fn bootstrap(
     })
 }
 
-/// Takes the identity that a member has granted.
+/// Builds this node's identity from the response in which a member accepted it.
 fn join(reply: JoinReply, restored: Option<&RestoredData>) -> anyhow::Result<Startup> {
     let cluster = reply.cluster.context("the join response has no cluster record")?;
     let me = reply.member.context("the join response has no member record")?;
@@ -303,7 +308,10 @@ pub(crate) async fn finish_founding(
     tokio::select! {
         biased;
         initialized = view.wait_for(|view| view.is_initialized()) => {
-            initialized.map(drop).context("the meta group has stopped")?;
+            initialized.map(drop).context(
+                "cannot finish creating the cluster: this node's replica of the cluster metadata has stopped; see the \
+                 earlier errors in this node's log",
+            )?;
         }
         () = keep_initializing(meta, founding) => {}
         () = keep_yielding_shards(groups, identity.node_id), if !planted!(ShardsLedWithoutMetadata) => {}
@@ -322,7 +330,8 @@ async fn keep_initializing(meta: &Meta, founding: &Founding) {
     let mut leadership = meta.group().leadership();
     let mut retries = RETRY.begin();
     loop {
-        // The call would poll for a leader by itself, but that would delay the start of a single node.
+        // Wait for a leader first. The call would poll for a leader by itself, but its pauses would delay the start of
+        // a single node.
         drop(timeout(INITIALIZE_TIMEOUT, leadership.wait_for(|now| now.leader.is_some())).await);
         let call = meta_call::Kind::Initialize(founding.clone());
         if let Err(rejection) = meta.call(call, Instant::now() + INITIALIZE_TIMEOUT).await {
@@ -335,8 +344,8 @@ async fn keep_initializing(meta: &Meta, founding: &Founding) {
     }
 }
 
-/// Transfers the leadership of this node's shards to other voters; never returns. The node cannot serve them without
-/// the metadata, and will never receive the metadata if no peer can connect to it.
+/// Transfers the leadership of this node's shards to other voters; never returns. The node cannot serve the shards
+/// without the metadata, and will never receive the metadata if no peer can connect to it.
 async fn keep_yielding_shards(groups: &Groups, me: u64) {
     loop {
         tokio::time::sleep(INITIALIZE_TIMEOUT).await;

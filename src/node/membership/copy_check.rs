@@ -1,13 +1,16 @@
-//! Stops a process that runs on a copy of a node's data directory, and finds members that have moved.
+//! Stops a process that runs on a copy of a node's data directory, and finds members whose addresses have changed.
 //!
 //! Two processes with the same node id could vote twice, and an older copy has forgotten writes that the node
 //! acknowledged. Startup calls [`CopyCheck::before_start`], and then runs [`CopyCheck::watch`] in the background.
 //!
+//! A *probe* is a handshake with an address, made only to learn who is there and whether it accepts this process. A
+//! node has *moved* if its address differs from the one at its last start, its *former address*.
+//!
 //! # Contract
 //! Peers reject a copy in the handshake (`transport/history.rs`), and this module makes the copy itself exit. Before a
 //! process connects to any peer, it probes its former address, all members and its seeds. If the process is a copy, a
-//! node that recognizes it can then stop it before another node accepts it. The process keeps probing for as long as
-//! members are missing, in case they were unreachable at first.
+//! node that recognizes it can then stop the process before another node accepts it. The process keeps probing for as
+//! long as members are missing, in case those members were unreachable at first.
 //!
 //! Once a process has been part of a quorum, it needs stronger evidence to exit than it does during startup. Otherwise
 //! a copy could stop the original.
@@ -134,7 +137,7 @@ impl CopyCheck {
         }
     }
 
-    /// Keeps probing while the node runs, and reports to `fatal` if it turns out to be a copy.
+    /// Keeps probing while the node runs, and reports to `fatal` if this process turns out to be a copy.
     pub async fn watch(mut self, health: Arc<Health>, fatal: UnboundedSender<FatalError>) {
         loop {
             let is_established = health.is_caught_up();
@@ -156,7 +159,8 @@ impl CopyCheck {
         }
     }
 
-    /// Returns the other members and their possible addresses. The metadata alone may be stale, or empty after a crash.
+    /// Returns the other members and their possible addresses. Includes the addresses that the transport remembers,
+    /// because the metadata may be stale, or empty after a crash.
     fn members(&self) -> BTreeMap<u64, Vec<String>> {
         let view = Arc::clone(&self.view.borrow());
         let registered = view
@@ -182,7 +186,8 @@ impl CopyCheck {
         if !is_established {
             // Also probe this node's own advertised name, which may resolve to another process.
             addresses.extend(self.seeds.iter().cloned().chain([own.current]));
-            // A probe of a name stops at the first member, but each of its addresses may be a member that has moved.
+            // A probe of a name stops at the first member, but each address of the name may be a member that has moved.
+            // So probe those addresses separately.
             for seed in &self.seeds {
                 let resolved = self.peers.resolve(seed, Duration::ZERO).await;
                 addresses.extend(resolved.into_iter().filter(|all| all.len() > 1).flatten());
@@ -195,7 +200,8 @@ impl CopyCheck {
         let moving_from = if own.is_moving { own.former } else { None };
         let probe = async |address: String| {
             let probe = self.peers.probe(&address, PROBE_TIMEOUT);
-            // Detecting a hung listener takes longer, and matters only at the former address.
+            // Detecting a hung listener takes longer than `PROBE_TIMEOUT`, and matters only at the former address. So
+            // cut all other probes short.
             let found = match !is_alone && moving_from.as_ref() == Some(&address) {
                 true => probe.await,
                 false => timeout(PROBE_TIMEOUT, probe).await.unwrap_or(ProbeResult::Nothing),
@@ -230,7 +236,8 @@ impl CopyCheck {
                 .values()
                 .any(|found| matches!(found, ProbeResult::Refused { code, .. } if *code == why))
         };
-        // An established node may be serving its own removal. The reconciler stops it afterwards.
+        // A process that has been part of a quorum may still be responding to the request that removed it, so it does
+        // not exit here. The reconciler stops it afterwards.
         if !is_established && is_refused(Refusal::Removed) {
             return Some(removed_message(self.node_id));
         }
@@ -331,6 +338,8 @@ fn evidence(results: &ProbeResults, local_state: &LocalState) -> Option<String> 
         }
     }
 
+    // The remaining rejections stop the process only if the members that have not rejected it are no majority, or if it
+    // has never been part of a quorum and no member accepts it.
     let members = local_state.others + 1;
     let leaves_no_majority = members.saturating_sub(refusals.len()) <= members / 2;
     let is_unwanted = !local_state.is_established && !is_accepted;

@@ -1,20 +1,23 @@
-//! How a node with an empty data directory finds its cluster, or agrees with other such nodes to create one.
+//! How a node with an empty data directory finds its cluster, or agrees with other empty nodes to create one.
+//!
+//! `bootstrap.rs` calls [`run`]. A member is *silent* if it does not respond to the other members.
 //!
 //! # Contract
 //! The node sends a join request to every address of every seed, repeatedly. A member accepts it. A node that is in no
 //! cluster responds with its *key*, which is random and identifies its data directory. A cluster is created only when:
 //!
 //! 1. every seed has responded that it is in no cluster, because a seed that does not respond may be in one;
-//! 2. at least the expected number of them want to create one, with the same settings and, if they were
+//! 2. at least the expected number of nodes want to create a cluster, with the same settings and, if they were
 //!    restored, from the same point (these are the *candidates*);
 //! 3. each candidate reports that its own seeds lead to exactly these candidates (`seed_answers.rs`);
-//! 4. no member of another cluster calls them (`second_cluster.rs`), which happens if they were members of that cluster
-//!    and have all lost their disks;
+//! 4. no member of another cluster calls the candidates (`second_cluster.rs`), which happens if they were members of
+//!    that cluster and have all lost their disks;
 //! 5. the first candidate by name has made, and then collected from all others, a durable *promise* (`applicant.rs`).
 //!
 //! That candidate, the *founder*, then builds the cluster's initial state (`founding.rs`). The other candidates receive
-//! it in the response to their next join request. A promise is an agreement to create a cluster with exactly these
-//! candidates. It is needed because a node's situation can change between its response and the founder's decision:
+//! that state in the response to their next join request. A promise is an agreement to create a cluster with exactly
+//! these candidates. It is needed because a node's situation can change between its response and the founder's
+//! decision:
 //!
 //! | race | why there is only one cluster |
 //! | --- | --- |
@@ -98,7 +101,8 @@ struct Discovery<'a> {
     applicant: Arc<Applicant>,
     started: Instant,
     logged: Option<Instant>,
-    /// Since when all seeds that have an opinion say that the member with this node's name is silent.
+    /// When a seed first said that the member with this node's name is silent. Cleared if a seed says that the member
+    /// is running.
     silent_since: Option<Instant>,
     /// When the candidates first agreed that this node must create the cluster.
     agreed_at: Option<Instant>,
@@ -227,6 +231,7 @@ impl Discovery<'_> {
 
     async fn call(&self, address: &str, kind: request::Kind) -> Result<response::Kind, Answer> {
         let request = Request {
+            // 0 selects the receiver's default timeout.
             timeout_ms: 0,
             trace: None,
             kind: Some(kind),

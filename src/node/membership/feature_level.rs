@@ -5,7 +5,8 @@
 //!
 //! # Contract
 //! The identity file holds the locked level. The level is written before the cluster moves to that level, and never
-//! lowered. A binary that does not support it refuses to start, before it changes anything in the directory.
+//! lowered. A binary that does not support the locked level refuses to start, before it changes anything in the
+//! directory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -112,7 +113,7 @@ impl LocalLevels for NodeLevels {
     }
 }
 
-/// Publishes the levels as gauges, and keeps this node's lock in line with the cluster's level.
+/// Publishes the levels as gauges, and raises this node's locked level whenever it is below the cluster's level.
 pub(crate) async fn reconcile(ctx: Arc<ReconcilerContext>) {
     let levels = &ctx.control.node().levels;
     let supported = levels.supported();

@@ -1,5 +1,7 @@
 //! The initial state of a cluster, and the Raft groups that its first members create from it.
 //!
+//! Until the first members have node ids, they are called *candidates*. `bootstrap.rs` calls these functions.
+//!
 //! # Contract
 //! One node builds the `Founding` record, which lists the first members, shards and namespaces, and the other first
 //! members get it when they join. Every group starts with all of its voters, so even the first write needs a quorum,
@@ -97,8 +99,8 @@ pub(crate) fn default_name(node_id: u64) -> String {
     format!("n{node_id}")
 }
 
-/// Creates the replicas of the groups in which node `me` is one of the first voters. Those in `restored` start with
-/// the rows that are in the store.
+/// Creates the replicas of the groups in which node `me` is one of the first voters. The groups in `restored` start
+/// with the rows that are in the store.
 ///
 /// # Errors
 /// Storage failed, or the `Founding` is invalid.

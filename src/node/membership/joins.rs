@@ -1,8 +1,12 @@
 //! Serves join requests at every stage of a node's life, and replaces members that have lost their disk.
 //!
+//! The `Founding` record is a new cluster's initial metadata. Messages call the responding node the seed, because the
+//! joining node has it in `--join`.
+//!
 //! # Contract
 //! A node that is in no cluster says so (`discovery.rs`). A member gives the `Founding` to the other first members
-//! without needing a quorum, since they are the quorum. Any other node gets a new id from the metadata.
+//! without needing a quorum, because there can be no quorum until they have joined. Any other node gets a new id from
+//! the metadata.
 //!
 //! A joining node that has the name of a member is assumed to be that member, restarted with an empty disk. It never
 //! gets the old id, because it has forgotten its Raft votes. Instead, the old member is removed once it has not
@@ -40,7 +44,8 @@ use crate::peer_service::PeerHandler;
 const QUORUM_SILENCE_MAX: Duration = Duration::from_secs(2);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// The handler of the internal port. It screens join requests and those of standbys, and passes all others on.
+/// The handler of the internal port. It checks join requests, serves the requests of nodes that are creating a cluster
+/// or are standbys, and passes all other requests on.
 #[derive(Debug, Clone)]
 pub(crate) struct JoinHandler {
     inner: PeerHandler,
@@ -160,7 +165,8 @@ impl Handler for JoinHandler {
 pub(crate) struct Gatekeeper {
     me: u64,
     founding: Option<Founding>,
-    /// The reply to standbys until the cluster has formed, if a promotion creates it.
+    /// If the promotion of a standby is creating the cluster: the reply to the other standby nodes until the cluster
+    /// has formed.
     promotion: Option<StandbyNode>,
     meta: Meta,
     peers: Peers,
@@ -225,7 +231,8 @@ impl Gatekeeper {
         }
 
         let joining = join.member.as_ref()?;
-        // The metadata rejects such a node, so it must not replace a member first.
+        // The metadata will reject a node that does not support the cluster's feature level, so do not remove a member
+        // for it.
         if !reported_by(joining).contains(view.cluster.feature_level) {
             return None;
         }
@@ -246,7 +253,8 @@ impl Gatekeeper {
         }
 
         let has_quorum = self.meta.group().has_quorum_contact(QUORUM_SILENCE_MAX);
-        (!has_quorum).then(|| unavailable("it has a cluster, but is not in contact with a quorum".to_string()))
+        (!has_quorum)
+            .then(|| unavailable("the seed is a member of a cluster, but is not in contact with a quorum".to_string()))
     }
 
     /// Begins the audit record of an operation on `member`.
@@ -256,6 +264,7 @@ impl Gatekeeper {
             ("name", member.name.clone()),
             ("internal_address", member.internal_address.clone()),
         ];
+        // Write the audit record. The call has no namespace.
         caller.begin("", ids).await.map(|()| caller)
     }
 
@@ -285,8 +294,8 @@ impl Gatekeeper {
         })
     }
 
-    /// Removes `old` if it has been silent for `delay` and no group needs it. Otherwise returns the reason, worded to
-    /// follow the member's name in a message.
+    /// Removes `old` if it has not responded for `delay` and no group needs it for a quorum. Otherwise returns the
+    /// reason, worded to follow the member's name in a message.
     async fn replace(&self, old: &Member, delay: Option<Duration>) -> Result<(), (Conflict, String)> {
         let node_id = old.node_id;
         if node_id == self.me || !self.peers.is_silent(node_id) {

@@ -1,7 +1,8 @@
 //! How a node becomes a member of a cluster, and the checks that it may still run as that member.
 //!
 //! Startup calls these modules, and so does a standby when it is promoted. The nodes that create a cluster together are
-//! its *first members*. Which members hold replicas of a Raft group is a separate matter, handled by the reconciler.
+//! its *first members*. A *seed* is an address in `--join`. Which members hold replicas of a Raft group is a separate
+//! matter, handled by the reconciler.
 //!
 //! | Module | Purpose |
 //! | --- | --- |

@@ -1,10 +1,11 @@
-//! The namespaces that a node creates automatically.
+//! The namespaces that a node creates automatically: those of a new cluster, and at startup the *requested* namespaces,
+//! which are those in `--namespaces`.
 //!
 //! # Contract
-//! `default` and the system namespace are part of the cluster's first metadata entry, so they are created exactly once.
-//! Requested namespaces and their search attributes are created at every start if they are missing, and any number of
-//! nodes may do so concurrently. Nothing is ever removed, and the name of a deleted namespace is not reused while the
-//! namespace can still be undeleted.
+//! `default` and Temporal's system namespace are part of the cluster's first metadata entry, so they are created
+//! exactly once. Requested namespaces and their search attributes are created at every start if they are missing, and
+//! any number of nodes may do so concurrently. Nothing is ever removed, and the name of a deleted namespace is not
+//! reused while the namespace can still be undeleted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use tokio::time::Instant;
 use crate::Env;
 use crate::config::{NodeConfig, RequestedNamespace};
 
-/// Retention of the namespaces created here: one day, in nanoseconds.
+/// Default retention of the namespaces created here: one day, in nanoseconds. The system namespace gets seven days.
 const RETENTION: i64 = 86_400_000_000_000;
 const CALL_TIME: Duration = Duration::from_secs(10);
 /// How long a start waits for the requested namespaces before it serves without them.
@@ -82,15 +83,15 @@ pub async fn ensure(config: &NodeConfig, env: &Env, meta: Meta, frontend: Fronte
     }
 }
 
-/// `ALREADY_EXISTS` means that an earlier attempt or a client created the namespace first, and there may still be more
-/// to do.
+/// `ALREADY_EXISTS` means that an earlier attempt or a client created the namespace first, so retry to set its
+/// retention and search attributes.
 fn is_retryable(rejection: &Rejection) -> bool {
     bristlecone_proto::reply::is_unavailable(rejection) || rejection.code == code::ALREADY_EXISTS
 }
 
 async fn ensure_one(ctx: &NamespaceContext, requested: &RequestedNamespace) -> Result<(), Rejection> {
     let name = requested.name.as_str();
-    // After a crash, the local copy of the metadata may not include a recent creation or a deletion.
+    // After a crash, the local copy of the metadata may not include a recent creation or deletion, so update it first.
     ctx.meta.catch_up().await?;
     let view = ctx.meta.view();
     let existing = view.namespace(name).map(|entry| &entry.record);
@@ -98,7 +99,7 @@ async fn ensure_one(ctx: &NamespaceContext, requested: &RequestedNamespace) -> R
     if existing.is_none() && view.namespaces().any(|entry| had_name(&entry.record)) {
         tracing::warn!(
             namespace = name,
-            "namespace not created: a deleted one of this name can still be undeleted"
+            "namespace not created: a deleted namespace with this name can still be undeleted"
         );
         return Ok(());
     }

@@ -41,7 +41,8 @@ pub async fn begin(config: &NodeConfig, env: &Env) -> anyhow::Result<Option<Rest
         return Ok(None);
     };
     dir.check_restored_level(&restored, config.feature_levels())?;
-    // A store whose files are gone opens as an empty one, from which the node would create an empty cluster.
+    // A store whose files are gone opens as an empty one, from which the node would create an empty cluster. So check
+    // that the restored cluster record exists.
     read_cluster(&*env.state)?;
     let store = Arc::clone(&env.state);
     env.tasks
@@ -104,6 +105,8 @@ pub fn new_cluster(
     let fresh = founding.cluster.take().required("Founding.cluster")?;
     let source = read_cluster(&*env.state)?;
     let mut restore = source.restore.required("Cluster.restore")?;
+    // The timeline is a random number that tells this cluster's tokens from its source's. 0 is for a cluster that was
+    // never restored.
     restore.timeline = (env.entropy.next() as u64).max(1);
     if restore.is_inconsistent {
         restore.request_id_version = restore.timeline;
@@ -133,7 +136,7 @@ pub fn new_cluster(
     })
 }
 
-/// Checks that a node whose directory was restored from `joining` may join `cluster`.
+/// Checks that a node may join `cluster`. `joining` describes the restore that filled the node's directory, if any.
 ///
 /// # Errors
 /// The reason, for the operator.
@@ -161,7 +164,8 @@ pub fn check_join(joining: Option<&Restore>, cluster: &Cluster) -> Result<(), St
 /// Checks the cluster that has accepted this node.
 ///
 /// # Errors
-/// The node would misuse its rows, or it is a first member and its rows are missing.
+/// The node has restored rows from which the cluster was not created, or it is a first member and its restored rows are
+/// missing.
 pub fn check_joined_cluster(
     restored: Option<&RestoredData>,
     cluster: &Cluster,

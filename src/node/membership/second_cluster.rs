@@ -1,10 +1,12 @@
-//! Keeps a node that has lost its disk from creating a second cluster next to its first one.
+//! Keeps a node that has lost its disk from creating a second cluster next to the cluster that it belonged to.
+//! `bootstrap.rs` and `discovery.rs` run the check, and startup spawns [`watch()`].
 //!
 //! # Contract
-//! The members of a cluster dial a missing node every second. For a node that bootstraps without seeds, those calls are
-//! the only sign that it has a cluster already. So the node listens for such calls before it bootstraps, and refuses to
-//! bootstrap if one arrives. If the calls begin later, it rejects all clients. The old cluster may simply be down, so
-//! only seeds (`discovery.rs`) can rule out a second cluster.
+//! The members of a cluster dial a missing node every second. For a node that bootstraps without seeds (addresses in
+//! `--join`), those calls are the only sign that it has a cluster already. So the node listens for such calls before it
+//! bootstraps, and refuses to bootstrap if one arrives. If the calls begin after it has bootstrapped, the node rejects
+//! all clients. No calls arrive while the old cluster is down, so this check can miss it. Only asking seeds
+//! (`discovery.rs`) rules out a second cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +24,10 @@ use super::founding::FIRST_NODE_ID;
 
 /// How long a bootstrapping node listens for calls.
 pub(crate) const LISTEN_TIME: Duration = Duration::from_secs(2);
-/// The status that it reports in the meantime.
+/// The status that the node reports while it listens.
 pub(crate) const LISTENING: &str = "listening for an existing cluster before creating one";
-/// How long it first waits for its advertised address to work. The limit is for a node that cannot reach itself.
+/// How long the node waits for its advertised address to work before it listens. The limit is for a node that cannot
+/// reach itself.
 const REACHABLE_WAIT: Duration = Duration::from_secs(15);
 /// How long a call is remembered.
 const CALL_MEMORY: Duration = Duration::from_secs(5);
@@ -95,6 +98,7 @@ async fn wait_until_reachable(node: Newcomer<'_>) {
     let address = &node.me.internal_address;
     let until = Instant::now() + REACHABLE_WAIT;
     let request = Request {
+        // 0 selects the receiver's default timeout.
         timeout_ms: 0,
         trace: None,
         kind: Some(request::Kind::Status(StatusRequest::default())),

@@ -1,10 +1,12 @@
-//! The gauges of the archival backlog in the shards that this node leads.
+//! The gauges of the archival backlog in the shards that this node leads: the closed runs that are not archived yet.
+//! The collector in `metrics/mod.rs` samples them every few seconds.
 
 use bristlecone_base::prometheus::SampledGauges;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_engine::shard::Shards;
 
-/// Adds the backlog of every namespace that archives to the current round, and keeps its counters.
+/// Adds the backlog of every namespace that archives to the current sample. Also increments the namespace's archival
+/// counters by 0, so that they are exported before their first use.
 pub(super) fn sample(gauges: &mut SampledGauges, shards: &Shards, view: &MetaView) {
     let archiving = view
         .namespaces()

@@ -1,4 +1,6 @@
 //! Serves Prometheus metrics and probes over HTTP: `/metrics`, `/healthz` (liveness) and `/readyz` (readiness).
+//!
+//! It also runs the task that periodically samples the node's gauges.
 
 mod access;
 mod archival;
@@ -27,9 +29,10 @@ use metrics::gauge;
 use self::server::Renderer;
 use crate::reconciler::ReconcilerContext;
 
-/// Interval between samples of the polled gauges. Series that have ended are removed after each.
+/// Interval between samples of the polled gauges. After each sample, the series that are no longer in use are removed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Only this many namespaces have schedule counters before they use them.
+/// Only this many namespaces get gauges of their usage and quotas, and schedule counters that start at 0 before their
+/// first use.
 const ANNOUNCED_NAMESPACES_MAX: usize = 1_000;
 
 /// The process-wide recorder, which all nodes in the process share. `None` if an application installed its own first.
@@ -59,14 +62,16 @@ impl Collector {
 pub fn serve(listener: Listener, health: Arc<Health>, guard: Arc<Guard>, tasks: &Tasks) -> anyhow::Result<Collector> {
     let address = Some(listener.socket.local_addr()?);
     let recorder = RECORDER.clone();
-    // A node that restarts within its process samples nothing until its repair is done. Its last values would mislead.
+    // A node that restarts within its process samples nothing until its repair is done. Its last values would mislead,
+    // so remove them.
     recorder.iter().for_each(Recorder::remove_unused);
     prometheus::enable();
     let metrics = match recorder.clone().map(|recorder| Renderer::new(recorder, tasks.clone())) {
         Some(renderer) => {
             let health = Arc::clone(&health);
             get(move || {
-                // Gauges are not sampled while a node waits for its cluster or repairs its store.
+                // Gauges are not sampled while a node waits for its cluster or repairs its store, so set this gauge at
+                // each scrape.
                 gauge!("node_ready").set(u8::from(health.unready_reason().is_none()));
                 renderer.clone().render()
             })
@@ -121,7 +126,8 @@ async fn read_gauges(recorder: Option<Recorder>, node: Arc<ReconcilerContext>, t
         let status = node.control.local_status();
         let view = node.meta.view();
         crate::reconciler::quorum::publish_gauges(&node);
-        // In an application's recorder, a series outlives its replica, so reset it.
+        // In an application's recorder, a series is never removed, so reset the gauge of a shard of which this node has
+        // no replica.
         let has_replica = |group_id| status.groups.iter().any(|group| group.group_id == group_id);
         for shard in view
             .shards()

@@ -1,4 +1,4 @@
-//! Samples the gauges of replicas, peers and the node's own health.
+//! Samples the gauges of replicas, peers and the node's own health, for the collector in `metrics/mod.rs`.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use metrics::{counter, gauge};
 
 use crate::reconciler::{ReconcilerContext, alive};
 
-/// Remembers the previous sample, to count changes of the membership.
+/// Remembers the previous sample, to count changes in the set of reachable members.
 #[derive(Debug, Default)]
 pub(super) struct ReplicationGauges {
     reachable: Option<BTreeSet<u64>>,
@@ -27,6 +27,7 @@ impl ReplicationGauges {
                     .set(lag as f64);
             }
         }
+        // A sleeping group is an idle one that has stopped sending its own Raft heartbeats.
         gauge!("raft_sleeping_groups").set(ctx.groups.list().iter().filter(|group| group.is_asleep()).count() as f64);
         gauge!("numshards_gauge", "service_name" => "history").set(status.shards.len() as f64);
         self.publish_peers(ctx, view);

@@ -1,4 +1,4 @@
-//! Samples the metrics of the process, the log and the state store.
+//! Samples the metrics of the process, the Raft log and the state store, for the collector in `metrics/mod.rs`.
 
 use bristlecone_base::platform;
 use bristlecone_storage::log::Log;
@@ -25,7 +25,7 @@ pub(super) fn publish_storage(log: &Log, store: &dyn StateStore) {
     let stats = log.stats();
     gauge!("wal_disk_bytes").set(stats.disk_bytes as f64);
     gauge!("wal_queued_bytes").set(stats.queued_bytes as f64);
-    // A store that has failed is about to stop the node.
+    // A store that has failed is about to stop the node, so the error needs no report here.
     let (Ok(usage), Ok(activity)) = (store.usage(), store.activity()) else {
         return;
     };

@@ -1,4 +1,5 @@
-//! The HTTP server of the metrics port.
+//! The HTTP server of the metrics port, which also serves the liveness and readiness probes. `metrics/mod.rs` gives it
+//! its routes.
 //!
 //! # Contract
 //! Each connection carries one request and has a deadline. Any connection may be evicted to admit a new one, and

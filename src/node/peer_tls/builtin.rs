@@ -1,7 +1,10 @@
-//! Derives a node's credentials for the built-in CA from its keyring and its view of the metadata.
+//! Derives a node's credentials for the built-in CA from its keyring and its copy of the metadata (the *view*).
 //!
 //! The credentials are the node's certificate, the CAs and member keys that it trusts, and the join tokens that it
 //! accepts. They are derived again whenever the keyring or the metadata changes.
+//!
+//! The *built-in CA* is a certificate authority whose key every member holds. The *keyring* is the node's file of
+//! secrets.
 
 use std::sync::Arc;
 
@@ -38,7 +41,8 @@ impl Issued {
         })
     }
 
-    /// Returns whether the certificate must be replaced. That includes a clock that was set back.
+    /// Returns whether the certificate must be replaced. It must be if the signing CA has changed, or if the clock has
+    /// moved by the renewal interval in either direction.
     pub(super) fn is_due(&self, keyring: &Keyring, now: i64) -> bool {
         self.authority_id != id_of(signer(keyring)) || (now - self.at).abs() >= RENEWAL_SECONDS
     }
@@ -46,7 +50,8 @@ impl Issued {
 
 /// Returns the credentials of a node. `is_view_current` says that `view` is known to list every member.
 pub(super) fn credentials(keyring: &Keyring, issued: &Issued, view: &MetaView, is_view_current: bool) -> Credentials {
-    // The keyring's copy of the keys also holds after a crash, when the view may be from before a removal.
+    // While the CA is being replaced, the keyring has a *pinned* copy of the members' keys. Prefer that copy, because
+    // after a crash the view may still list a member that was removed.
     let is_pinned = !keyring.member_keys.is_empty();
     let member_keys = if is_pinned {
         keyring.member_keys.clone()

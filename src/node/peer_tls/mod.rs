@@ -1,11 +1,11 @@
 //! Keeps a node's credentials for TLS between nodes: its keyring, its certificate and its join tokens.
 //!
-//! Nodes use either external certificates or the *built-in CA*, whose key every member holds. Startup calls
-//! [`NodeTls`], which gives the current credentials to the transport.
+//! Nodes use either external certificates or the built-in CA. Startup calls [`NodeTls`], which gives the current
+//! credentials to the transport.
 //!
 //! # Contract
-//! The keyring is the file `peer-keys` in the data directory, which is replaced atomically. A node that has one never
-//! starts in plaintext.
+//! The keyring is the file `peer-keys` in the data directory. It holds the node's key, the CA and the join token, and
+//! is replaced atomically. A node that has a keyring never starts in plaintext.
 //!
 //! | crash after | state on disk | recovery |
 //! | --- | --- | --- |
@@ -55,7 +55,8 @@ struct Shared {
     /// The digest of the node's key. Empty with external certificates.
     peer_key: Bytes,
     state: Mutex<State>,
-    /// Whether the last read barrier has succeeded; see [`upkeep::confirm_view`].
+    /// Whether the last read barrier on the metadata has succeeded, so that this node knows every member; see
+    /// [`upkeep::confirm_view`].
     is_view_current: AtomicBool,
     meta: OnceLock<Meta>,
     tls: Arc<PeerTls>,
@@ -146,8 +147,8 @@ impl NodeTls {
         Ok(())
     }
 
-    /// Binds the keyring to the node's identity and stores it. Call this before the identity is stored. The node that
-    /// creates a cluster also creates its CA.
+    /// Records the node's cluster id and node id in the keyring, and stores the keyring. Call this before the identity
+    /// is stored. The node that creates a cluster also creates its CA.
     ///
     /// # Errors
     /// The certificate or the token is unfit for this node, or the keyring cannot be written.
@@ -165,14 +166,17 @@ impl NodeTls {
         } else if startup.authority.is_some() {
             keyring.authority.clone_from(&startup.authority);
         } else if startup.is_new {
-            ensure!(node_id == FIRST_NODE_ID, "the join response has no CA");
+            ensure!(
+                node_id == FIRST_NODE_ID,
+                "cannot join with node TLS: the join response has no CA"
+            );
             ensure!(
                 !keyring
                     .token
                     .as_ref()
                     .is_some_and(|token| token::is_expiring(&token.id)),
-                "the join token is for an existing cluster; a new one needs a token from `bristlecone cluster token \
-                 generate`"
+                "the join token is for an existing cluster; a new cluster needs a token from `bristlecone cluster \
+                 token generate`"
             );
             keyring.authority = Some(authority::create()?);
         }
@@ -309,7 +313,8 @@ fn starting_keyring(dir: &DataDir, stored: Option<Keyring>, source: &Source) -> 
             }
         );
     }
-    // A node that leaves external certificates is in the same position as one that leaves plaintext.
+    // A member that switches from external certificates to the built-in CA has no CA yet, so it obtains the CA in the
+    // same way as a member that switches from plaintext.
     keyring.is_converted |= keyring.is_external && keyring.authority.is_none();
     keyring.is_external = source.is_external();
     Ok(source.with_token(&keyring))

@@ -12,7 +12,8 @@ use bristlecone_proto::record::{JoinToken, Keyring};
 use bristlecone_runtime::Tasks;
 use bristlecone_transport::tls::{Credentials, Trust, token};
 
-/// How nodes authenticate each other. All nodes of a cluster must use the built-in CA, or all external certificates.
+/// How nodes authenticate each other. All nodes of a cluster must use the built-in CA, or all must use external
+/// certificates.
 #[derive(Clone, PartialEq, Eq)]
 pub enum PeerTlsOptions {
     /// The built-in CA, with this join token: one word of at least 32 random characters.
@@ -30,7 +31,7 @@ pub struct PeerCertificates {
     pub cert: PathBuf,
     /// The certificate's private key.
     pub key: PathBuf,
-    /// The CAs of the other nodes' certificates, and of this one's.
+    /// The CAs of the other nodes' certificates, and of this node's certificate.
     pub ca: PathBuf,
     /// The DNS name or URI that every node's certificate has as a subject alternative name.
     pub name: String,
@@ -39,7 +40,7 @@ pub struct PeerCertificates {
 /// The loaded settings.
 #[derive(Debug)]
 pub(super) enum Source {
-    /// With the configured join token, if there is one.
+    /// The built-in CA, with the configured join token if there is one.
     BuiltIn(Option<Reloadable<JoinToken>>),
     External(Reloadable<Credentials>),
 }
@@ -74,6 +75,7 @@ impl PeerCertificates {
         let now = unix_now();
         let certificate = pem::certified_key(&files.pem(&self.cert), &files.pem(&self.key), Purpose::Server, now)?;
         let bundle = files.pem(&self.ca);
+        // Check that the bundle is intact and has a certificate that has not expired.
         bundle.authorities(now)?;
         let trust = |certificate| Trust {
             certificate,
@@ -94,7 +96,7 @@ impl PeerCertificates {
 }
 
 impl Source {
-    /// Reads the token or the certificates, and keeps them current.
+    /// Reads the token or the certificates, and reloads them when their files change.
     pub(super) async fn load(options: Option<PeerTlsOptions>, tasks: &Tasks) -> anyhow::Result<Self> {
         Ok(match options {
             None => Self::BuiltIn(None),
@@ -112,7 +114,8 @@ impl Source {
         })
     }
 
-    /// Returns `keyring` with the currently configured join token. Without one, the stored token stays in use.
+    /// Returns `keyring` with the currently configured join token. If no token is configured, the stored token stays in
+    /// use.
     pub(super) fn with_token(&self, keyring: &Keyring) -> Keyring {
         match self {
             Self::BuiltIn(Some(token)) => Keyring {

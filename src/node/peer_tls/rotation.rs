@@ -14,7 +14,7 @@
 //! | complete | no | yes | new |
 //!
 //! A removed node still has the old CA's key, and can make a certificate for any node id. It does not have the members'
-//! own keys. So it is locked out once all members are pinned, and only then is the new CA created.
+//! own keys. So the removed node is locked out once all members are pinned, and only then is the new CA created.
 
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_engine::metadata::peer_credentials::{active_rotation, common_stage, holders};
@@ -37,7 +37,7 @@ pub(super) enum Step {
 }
 
 /// Returns the next step, or `None` if the member has to wait. Before a step is taken, `view` must have passed a read
-/// barrier: in a stale view, the member could replace the only copy of the new CA.
+/// barrier: with a stale view, the member could replace the only copy of the new CA.
 pub(super) fn next_step(keyring: &Keyring, view: &MetaView) -> Option<Step> {
     let rotation = active_rotation(view)?;
     let common = common_stage(&rotation);

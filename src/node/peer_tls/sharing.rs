@@ -1,9 +1,12 @@
 //! Passes the built-in CA, including its key, from one member to another.
 //!
+//! `upkeep.rs` fetches the built-in CA with [`fetch`], and [`AuthorityHandler`] responds.
+//!
 //! # Contract
 //! - A node that joins the cluster gets the current CA in the join response.
-//! - Otherwise, a CA is given only to a present member, on a connection whose TLS key is the one that the member has
-//!   registered. This is checked after a read barrier, so that a recent removal is not missed.
+//! - Otherwise, a CA is given only to a *present* member (one that has not been removed), on a connection whose TLS key
+//!   is the one that the member has registered. This is checked after a read barrier, so that a recent removal is not
+//!   missed.
 //! - The exception is a plaintext cluster that turns TLS on. It has no quorum until its members share a CA, and none of
 //!   them has registered a key. The member with the lowest id creates the CA, and the others obtain it with the join
 //!   token alone. This exception ends with the first rotation of the CA.
@@ -76,7 +79,10 @@ pub(super) async fn fetch(
     authority_id: &str,
     addresses: Vec<String>,
 ) -> anyhow::Result<Authority> {
-    ensure!(!addresses.is_empty(), "no member's address is known");
+    ensure!(
+        !addresses.is_empty(),
+        "cannot fetch the cluster's CA: this node does not know the address of any member to ask"
+    );
     let ask = |address: String| {
         let cluster_id = keyring.cluster_id.clone();
         let node_id = keyring.node_id;
@@ -86,6 +92,7 @@ pub(super) async fn fetch(
             authority_id: authority_id.into(),
         };
         let request = Request {
+            // 0 selects the receiver's default timeout.
             timeout_ms: 0,
             trace: None,
             kind: Some(request::Kind::FetchAuthority(fetch)),
@@ -104,7 +111,7 @@ pub(super) async fn fetch(
         authority_id.is_empty() || id_of(Some(&fetched)) == authority_id,
         "a member sent a different CA than the one that was requested"
     );
-    // Never store a CA that this node could not use.
+    // Issue a trial certificate, so that a CA that this node could not use is never stored.
     authority::issue(
         &fetched,
         &keyring.cluster_id,
@@ -141,7 +148,8 @@ async fn serve_join(
         Some(response::Kind::Join(reply)) if reply.refused.is_empty() => reply,
         other => return other.ok_or_else(|| unavailable("the response is empty")),
     };
-    // A cluster's first members are accepted from the local view, which after a crash may be from before a removal.
+    // The nodes that created the cluster are accepted from the local view, which after a crash may still list a removed
+    // node. So once the CA has been rotated, check the caller against the current metadata.
     if keyring.has_rotated {
         confirm_member(shared, from, reply.member.as_ref().map_or(0, |member| member.node_id)).await?;
     }
@@ -157,7 +165,8 @@ async fn serve_fetch(
     from: &PeerIdentity,
     fetch: &FetchAuthority,
 ) -> Result<response::Kind, Rejection> {
-    // Read the keyring before the barrier. A later one could hold a CA from after the caller's removal.
+    // Read the keyring before the barrier. A keyring that is read later could hold a CA that was created after the
+    // caller's removal.
     let keyring = shared.keyring();
     let wanted = if fetch.authority_id.is_empty() {
         &keyring.authority

@@ -1,5 +1,7 @@
 //! The background loops of TLS between nodes. They renew the certificate, apply changes of members and tokens, and
 //! rotate the CA. Each pass decides from the current state alone, so it resumes whatever a crash interrupted.
+//!
+//! `NodeTls` spawns the loops.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -70,7 +72,8 @@ pub(super) async fn follow_view(shared: Arc<Shared>, meta: Meta) {
 }
 
 /// Tracks whether the view is current. A removed node has the CA's key until the CA is rotated, and could claim an
-/// unused node id. An unknown id can be refused only while the view is current, because it may be the new leader's.
+/// unused node id. So unknown ids are refused, but only while the view is current: in a stale view, an unknown id may
+/// belong to a new member that is now the leader. The loop begins only once a member has been removed.
 pub(super) async fn confirm_view(shared: Arc<Shared>, meta: Meta) {
     let mut view = meta.watch();
     if view
@@ -145,6 +148,7 @@ async fn obtain_authority(shared: &Shared, keyring: Keyring, view: &MetaView, se
             .map(|(_, address)| address)
             .chain(seeds.iter().cloned())
             .collect();
+        // The empty id asks for the current CA.
         let fetched = sharing::fetch(shared, &keyring, "", addresses.into_iter().collect()).await;
         fetched.map_err(|error| {
             anyhow!("no member has provided the CA, which is created by the member with the lowest node id ({error:#})")

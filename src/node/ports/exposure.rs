@@ -33,6 +33,7 @@ impl NodeConfig {
         }
     }
 
+    /// Describes each port that other machines can reach and that is missing some protection.
     fn gaps(&self) -> Vec<String> {
         let mut for_clients = Vec::new();
         if self.tls.is_none() {
@@ -46,7 +47,8 @@ impl NodeConfig {
             for_nodes.push("node TLS (--join-token-file, or --peer-cert, --peer-key and --peer-ca)");
         }
 
-        // On the API's host, the metrics and console ports would only repeat the API's problem.
+        // On the API's host, the metrics and console ports would only repeat the API's problem, so leave them out of
+        // the list.
         let is_api_exposed = is_exposed(self.listen);
         let metrics = if is_api_exposed || self.metrics_insecure {
             None

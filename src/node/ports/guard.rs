@@ -1,4 +1,5 @@
-//! Constructs the guard that authenticates, authorizes and records a node's client calls.
+//! Constructs the guard that authenticates, authorizes and audits a node's client calls. `Ports::open` calls these
+//! functions. A *claim mapper* turns a call's credentials into the caller's identity and roles.
 
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::NodeConfig;
 /// Starts the built-in claim mapper, unless authorization is off or the application supplies its own mapper.
 ///
 /// # Errors
-/// A file is invalid, or would be ignored.
+/// An authentication file is invalid, or is configured together with a custom claim mapper, which would ignore it.
 pub(crate) async fn start_builtin_mapper(
     options: &AuthOptions,
     clock: Arc<dyn Clock>,

@@ -43,7 +43,8 @@ pub(super) struct Ports {
     pub health: Arc<Health>,
     /// Checks the calls on all ports, during and after startup.
     pub guard: Arc<Guard>,
-    /// The guard's claim mapper, if it is the built-in one. It needs the metadata once the node has joined.
+    /// The guard's claim mapper, if it is the built-in one. Startup must give it the metadata once the node has joined
+    /// a cluster.
     pub builtin_mapper: Option<Arc<BuiltinClaimMapper>>,
     /// The advertised address of the API.
     pub api_address: String,
@@ -51,9 +52,9 @@ pub(super) struct Ports {
     listeners: Option<Listeners>,
     collector: Option<Collector>,
     seed: watch::Sender<Seed>,
-    /// Ends the quiet time.
+    /// Notified when the node has to wait for others. The ports then respond without waiting for [`QUIET_TIME`].
     waiting: Arc<Notify>,
-    /// Dropping this stops `grpc::unjoined`.
+    /// Dropping this stops the temporary servers that respond during startup (`serve_unjoined`).
     _starting: oneshot::Sender<()>,
 }
 
@@ -160,7 +161,7 @@ impl Ports {
         self.waiting.notify_one();
     }
 
-    /// Waits until an operator supplies a seed with `cluster join`.
+    /// Waits until an operator supplies a seed (the internal address of a member) with `cluster join`.
     ///
     /// # Errors
     /// The API port has stopped.
@@ -231,7 +232,8 @@ impl Listeners {
     ) -> anyhow::Result<Self> {
         let api = bind(config.listen, tls.clone()).await?;
         let http = bind_http(config, tls.clone()).await?;
-        // The console comes last, so that its default port yields to one that the operator has chosen.
+        // Bind the console last, so that its default port never takes a port that the operator has chosen for something
+        // else.
         let console = match config.console.clone() {
             Some(options) => Some(ConsolePort {
                 listener: bind_console(&options, tls).await?,
@@ -286,7 +288,7 @@ async fn bind_console(options: &ConsoleOptions, tls: Option<ServerTls>) -> anyho
         Err(_) if options.may_use_free_port => bind(SocketAddr::new(options.listen.ip(), 0), tls).await,
         bound => bound,
     }
-    .context("the web console (--ui-ip, --ui-port)")
+    .context("cannot start the web console (--ui-ip, --ui-port)")
 }
 
 fn share(listener: &Listener) -> std::io::Result<Listener> {

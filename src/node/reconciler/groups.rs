@@ -1,7 +1,10 @@
-//! Changes the members and the leader of each group that this node leads, as `membership.rs` decides.
+//! Changes the members and the leader of each Raft group that this node leads, as `membership.rs` decides.
+//!
+//! The reconciler (`mod.rs`) starts [`run`]. A node is *ineligible* if it should lead no group, for example because its
+//! disk is full or it is being drained.
 //!
 //! # Contract
-//! Each group has its own loop, so none waits for another. Before it changes the members, the loop waits until this
+//! Each group has its own loop, so no group waits for another. Before it changes the members, the loop waits until this
 //! node's metadata is current, because a leader with stale metadata would undo the latest move.
 
 use std::collections::BTreeSet;
@@ -30,14 +33,15 @@ use super::{
 /// leader before it receives the metadata that makes it the preferred leader. Without this minimum, it would transfer
 /// the leadership straight back.
 const TENURE_MIN: Duration = Duration::from_secs(3);
-/// The minimum while the node is starved of CPU. Then a new leader's cold cache costs more than uneven leaders do.
+/// Replaces [`TENURE_MIN`] while the node is starved of CPU. A new leader's cold cache then costs more than an uneven
+/// spread of leaders does.
 const STARVED_TENURE_MIN: Duration = Duration::from_secs(60);
-/// A replica that has not responded to its leader for this long is not ready.
+/// A replica that has not responded to its leader for this long does not count as caught up.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
 /// What a pass over a group found.
 enum Pass {
-    /// It took a step.
+    /// The pass took a step.
     Changed,
     /// A step is needed, but not possible yet.
     Waiting,
@@ -70,7 +74,7 @@ pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
 async fn attend(ctx: &ReconcilerContext, group: Group) -> u64 {
     let mut leadership = group.leadership();
     while is_running(&group) && leadership.wait_for(|current| current.is_local).await.is_ok() {
-        // A stopping node can still be the leader when `lead` returns.
+        // A stopping node can still be the leader when `lead` returns, so pause to avoid a busy loop.
         tick(PASS_INTERVAL).await;
         lead(ctx, &group).await;
     }
@@ -98,6 +102,7 @@ async fn lead(ctx: &ReconcilerContext, group: &Group) {
     }
 }
 
+/// Returns whether the replica still runs. `has_changed` fails once the replica's leadership channel has closed.
 fn is_running(group: &Group) -> bool {
     group.leadership().has_changed().is_ok()
 }
@@ -108,7 +113,8 @@ fn leads(ctx: &ReconcilerContext, group: &Group) -> bool {
     is_leader && ctx.health.stop_phase() < StopPhase::TransferringLeadership
 }
 
-/// Takes one step, if there is one. `since` is when this node began to lead or last tried not to.
+/// Takes one step, if there is one. `since` is when this node began to lead, or last tried a transfer of leadership
+/// that was not urgent.
 async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) -> anyhow::Result<Pass> {
     if let Some(voters) = group.unfinished_voters() {
         tracing::info!(group = group.id(), ?voters, "completing an interrupted voter change");
@@ -127,7 +133,8 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
         situation = current;
     }
     match step.or_else(|| situation.next_leader().map(Step::TransferTo)) {
-        // The meta group's voters also depend on which learners have caught up, which nothing announces.
+        // The meta group's voters also depend on which learners have caught up, and nothing wakes this loop when a
+        // learner does. So the meta group is polled, and never counts as settled.
         None if situation.is_settled() && group.id() != META_GROUP => return Ok(Pass::Settled),
         None => return Ok(Pass::Waiting),
         Some(Step::AddLearner(peer)) => {
@@ -146,10 +153,11 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
         Some(Step::SetVoters(voters)) => {
             tracing::info!(group = group.id(), ?voters, "changing the voters");
             let is_home = |node: u64| placement::is_home(&ctx.meta.view(), node);
-            let stands_in = !is_home(ctx.me) && voters.iter().any(|node| is_home(*node));
+            let is_interim_leader = !is_home(ctx.me) && voters.iter().any(|node| is_home(*node));
             group.change_voters(voters).await?;
-            if stands_in {
-                // This node led only to replace the voter in the preferred region, so it need not serve a tenure.
+            if is_interim_leader {
+                // This node is outside the *home* (the cluster's preferred region), and the group now has a voter
+                // there. So this node may hand over without waiting for `TENURE_MIN`.
                 *since = since.checked_sub(TENURE_MIN).unwrap_or(*since);
             }
         }
@@ -157,7 +165,9 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
             if !situation.must_not_lead {
                 let applied = group.applied();
                 let report = ctx.control.status_of(peer, REPORT_TIMEOUT).await.unwrap_or_default();
-                // A node that some peer cannot reach is not ready. As a leader it would make that peer unready instead.
+                // `peer` fails its readiness check (`readiness.rs`) if, for example, a third node cannot reach it. A
+                // node needs links with its leaders to be ready, so if `peer` led this group, the third node would
+                // become unready too. A transfer that only balances leaders therefore waits.
                 let only_balances = situation.planned_voters.contains(&ctx.me) && !situation.is_leaving;
                 if only_balances && report.node.as_ref().is_some_and(|node| !node.ready) {
                     return Ok(Pass::Waiting);
@@ -168,6 +178,8 @@ async fn reconcile(ctx: &ReconcilerContext, group: &Group, since: &mut Instant) 
             // Announce the transfer before checking the peer's state. A concurrent drain of the peer then either sees
             // the announcement and waits, or is already visible in this node's metadata.
             let _announced = ctx.control.announce_transfer(peer);
+            // Wait if the peer was willing to lead when it was chosen, but is no longer active. A leader that is being
+            // replaced may knowingly choose an unwilling peer (see `voter_step`), and that transfer goes ahead.
             if situation.willing.contains(&peer) && ctx.meta.view().state_of(peer) != State::Active {
                 return Ok(Pass::Waiting);
             }
@@ -190,7 +202,7 @@ fn require_applied(peer: u64, replicas: &[GroupStatus], group_id: u64, applied: 
     Ok(())
 }
 
-/// Plans the meta group's voters. Like a shard's replica, one is replaced if it stays stalled or its disk is full.
+/// Plans the meta group's voters. Like a shard's replica, a voter is replaced if it stays stalled or its disk is full.
 fn meta_voters(ctx: &ReconcilerContext, view: &MetaView, status: &GroupStatus, ready: &BTreeSet<u64>) -> BTreeSet<u64> {
     let delay = placement::rebuild_after(&view.cluster);
     let is_stalled = |node: u64| {
@@ -199,6 +211,7 @@ fn meta_voters(ctx: &ReconcilerContext, view: &MetaView, status: &GroupStatus, r
             .get(&node)
             .is_some_and(|ms| Duration::from_millis(*ms) >= delay)
     };
+    // A silent node stalls too, but it is replaced only once it is presumed lost (`ctx.lost`).
     let is_unfit = |node: &u64| !has_room(ctx, *node) || (is_stalled(*node) && !ctx.peers.is_silent(*node));
     let unfit: BTreeSet<u64> = view.present_nodes().filter(is_unfit).collect();
     let lost = &*ctx.lost.lock() | &unfit;
@@ -211,8 +224,8 @@ fn meta_voters(ctx: &ReconcilerContext, view: &MetaView, status: &GroupStatus, r
     )
 }
 
-/// Returns `None` if this node does not lead the group, the voters are changing, or the metadata does not list the
-/// group.
+/// Collects the facts from which the next step is decided. Returns `None` if this node does not lead the group, the
+/// voters are changing, or the metadata does not list the group.
 fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situation> {
     let view = ctx.meta.view();
     let status = group.status();
@@ -221,7 +234,7 @@ fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situ
     }
     let live = alive(ctx, &view);
     let stays_up = |node: u64| live.contains(&node) && ctx.peers.stop_phase(node) == StopPhase::Running;
-    // In an idle group, a replica on a hung disk looks caught up.
+    // In an idle group, a replica on a hung disk looks caught up, so check the disk separately.
     let works = |node: u64| stays_up(node) && !is_disk_hung(ctx, node);
     let ready = ready_replicas(&status, |node| works(node) && group.has_contact_with(node, SILENCE_MAX));
     let shard = view.shard(group.id());
@@ -230,7 +243,8 @@ fn assess(ctx: &ReconcilerContext, group: &Group, since: Instant) -> Option<Situ
     } else {
         (placement::planned_voters(shard?), placement::planned_voters(shard?))
     };
-    // A leaving node serves as well as any other, so it can finish its snapshots.
+    // A node that is leaving the cluster can still serve, so it need not hand over at once, and can finish sending its
+    // snapshots.
     let is_leaving = view.state_of(ctx.me) == State::Leaving;
     let is_urgent = |reason| !(is_leaving && matches!(reason, Ineligible::NotActive));
     let removed = view.members().filter(|member| member.state() == State::Removed);

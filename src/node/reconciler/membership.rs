@@ -4,8 +4,8 @@
 //! # Contract
 //! - A new replica is a learner until it has caught up. It then replaces the old voter in one joint change, so the
 //!   group never has an extra voter, unless its only voter is being replaced.
-//! - The voters change only if a majority of the new ones is caught up. Otherwise the group could not even commit a
-//!   reversal of the change.
+//! - The voters change only if a majority of the new set of voters is caught up. Otherwise the group could not even
+//!   commit a reversal of the change.
 //! - A change of leader restarts all snapshot transfers. So while a snapshot is being sent, leadership moves only if
 //!   the leader must not lead. A leader that is leaving the group hands over only to a voter that stays.
 
@@ -26,7 +26,7 @@ pub(super) struct Situation {
     pub status: GroupStatus,
     /// The voters that the group should have.
     pub planned_voters: Nodes,
-    /// Those voters, and the learners that it should keep.
+    /// The planned voters, and the learners that the group should keep.
     pub planned_members: Nodes,
     pub preferred_leader: Option<u64>,
     /// The voters in the preferred region.
@@ -43,7 +43,7 @@ pub(super) struct Situation {
     pub must_not_lead: bool,
     /// Whether the leader's node is leaving the cluster.
     pub is_leaving: bool,
-    /// Whether it has led for long enough to make a transfer that can wait.
+    /// Whether the leader has led for the minimum time that must pass before a transfer that is not urgent.
     pub has_tenure: bool,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct Situation {
 pub(super) enum Step {
     AddLearner(u64),
     RemoveLearner(u64),
-    /// Former voters become learners.
+    /// Replaces the set of voters. Former voters become learners.
     SetVoters(Nodes),
     TransferTo(u64),
 }
@@ -73,7 +73,7 @@ impl Situation {
         unplanned.map(Step::RemoveLearner).or_else(|| self.voter_step())
     }
 
-    /// Returns the voter that should lead instead, if it should take over now.
+    /// Returns the voter to which the leader should transfer leadership now, if any.
     pub fn next_leader(&self) -> Option<u64> {
         let me = self.status.leader;
         let voters = self.voters();
@@ -82,7 +82,8 @@ impl Situation {
         }
         let willing = voters.intersection(&self.willing);
         if self.must_not_lead {
-            // An outgoing voter may just have handed over, so that this node completes the move.
+            // A voter that is being replaced may just have made this node the leader, so that this node can remove it.
+            // So a new leader hands over only to a planned voter.
             return self.best_leader(willing.filter(|node| self.has_tenure || self.planned_voters.contains(node)));
         }
         let is_settled = self.has_tenure && voters == self.planned_voters && self.status.snapshots.is_empty();
@@ -113,7 +114,9 @@ impl Situation {
                     .filter(|node| self.has_tenure || self.willing.contains(node))
                     .map(Step::TransferTo);
             }
-            // No voter could take over, so this one stays for another step, in place of a new one if there are several.
+            // None of the current voters stays, so the leader cannot transfer leadership yet. It remains a voter for
+            // one more step. If there are several new voters, the leader temporarily takes the place of the one with
+            // the highest id.
             let last = next.pop_last()?;
             next.extend([me, *next.first().unwrap_or(&last)]);
         }
@@ -141,7 +144,7 @@ impl Situation {
 
 /// Returns the leader, and the replicas that respond to it and have nearly all of its log.
 pub(super) fn ready_replicas(status: &GroupStatus, responds: impl Fn(u64) -> bool) -> Nodes {
-    // An empty replica never counts as caught up, however short the log is.
+    // A replica that has no entries never counts as caught up, however short the log is.
     let caught_up = status
         .matched
         .iter()

@@ -10,11 +10,12 @@
 //! | `space` | Watches disk space, and reports the usage of namespaces |
 //! | `quorum`, `readiness` | Detect lost quorums, and decide whether this node is ready |
 //!
-//! This file starts the loops, sends heartbeats, and decides whether this node may lead groups.
+//! This file starts the loops, sends heartbeats, and decides whether this node may lead groups. A node that may not is
+//! *ineligible*. A member is *silent* if nothing has arrived from it recently, and *live* otherwise.
 //!
 //! # Contract
 //! The loops are level-triggered: each pass compares the actual state with the desired one, and takes one step per
-//! group. Safety does not depend on them, and the next pass resumes whatever a crash interrupted. A loop that has
+//! group. Safety does not depend on the loops, and the next pass resumes whatever a crash interrupted. A loop that has
 //! nothing to do rests until the metadata, its group's leader or the set of live members changes.
 
 mod groups;
@@ -58,7 +59,7 @@ use crate::identity::removed_message;
 const PASS_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after a failed reconciliation step.
 const RETRY: RetryPolicy = RetryPolicy::constant("reconciliation", PASS_INTERVAL);
-/// The longest rest between two passes that find nothing to do.
+/// The longest interval between two passes that find nothing to do.
 const REST_MAX: Duration = Duration::from_secs(10);
 /// Timeout of one reconciliation step.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,7 +77,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// takes to reconnect.
 const ISOLATION_DELAY: Duration = Duration::from_secs(2);
 
-/// The components that the reconciler inspects and changes. A graceful stop winds down the same ones.
+/// The components that the reconciler inspects and changes. A graceful stop also uses this context, to shut the
+/// components down.
 #[derive(Debug)]
 pub(super) struct ReconcilerContext {
     pub me: u64,
@@ -90,7 +92,8 @@ pub(super) struct ReconcilerContext {
     pub clocks: Arc<Clocks>,
     pub disk: Arc<Disk>,
     pub control: Arc<ClusterControl>,
-    /// The members whose replicas are being rebuilt. Empty unless this node leads the meta group.
+    /// The members that are presumed lost, whose replicas are being rebuilt on other nodes. Empty unless this node
+    /// leads the meta group.
     pub lost: Mutex<BTreeSet<u64>>,
     /// Since when this node has been without direct links to a majority.
     pub unlinked_since: Mutex<Option<Instant>>,
@@ -108,7 +111,7 @@ pub(super) fn spawn(
     fatal: &UnboundedSender<FatalError>,
 ) {
     let tasks = env.tasks.clone();
-    tasks.spawn_service("clock broadcast", broadcast_clock_periodically(ctx.clone()));
+    tasks.spawn_service("heartbeats", broadcast_heartbeat_periodically(ctx.clone()));
     tasks.spawn_service("stall detector", detect_stalls(ctx.clone()));
     tasks.spawn_service("membership", track_members(ctx.clone()));
     tasks.spawn_service("disk monitor", space::watch_disk(ctx.clone()));
@@ -126,18 +129,18 @@ pub(super) fn spawn(
     tasks.spawn(exit_if_removed(ctx.clone(), fatal.clone()));
 }
 
-/// Broadcasts this node's clock twice a second.
-async fn broadcast_clock_periodically(ctx: Arc<ReconcilerContext>) {
+/// Sends this node's heartbeat to all members twice a second.
+async fn broadcast_heartbeat_periodically(ctx: Arc<ReconcilerContext>) {
     let mut ticker = interval(clocks::BROADCAST_INTERVAL);
     loop {
         ticker.tick().await;
-        broadcast_clock(&ctx, &ctx.meta.view());
+        broadcast_heartbeat(&ctx, &ctx.meta.view());
     }
 }
 
-/// Sends every member this node's clock and condition: whether it declines to lead groups or to broker task queues, its
-/// connections, its disk, and its stop phase.
-pub(super) fn broadcast_clock(ctx: &ReconcilerContext, view: &MetaView) {
+/// Sends every member a heartbeat with this node's clock and condition: whether it declines to lead groups or to broker
+/// task queues, its connections, its disk, and its stop phase.
+pub(super) fn broadcast_heartbeat(ctx: &ReconcilerContext, view: &MetaView) {
     let declines_leadership =
         ctx.health.is_stopping() || !ctx.clocks.is_trusted() || ineligibility(ctx, view).is_some();
     let others = || view.present_nodes().filter(|node| *node != ctx.me);
@@ -180,7 +183,8 @@ async fn detect_stalls(ctx: Arc<ReconcilerContext>) {
             .stall_detector
             .record_delay(due.elapsed().max(log).max(store.saturating_sub(stall::STORE_WAIT_MAX)));
 
-        // If the whole process was suspended, a write has waited for the process, and not for the disk.
+        // If the whole process was suspended, a write has waited for the process, and not for the disk. So a late
+        // sample cannot be the first to report a hung disk.
         let hangs = (log >= stall::LOG_HUNG_AFTER || store >= stall::STORE_HUNG_AFTER)
             && (due.elapsed() < stall::SAMPLE_INTERVAL || ctx.health.disk_hung_for().is_some());
         ctx.health.set_disk_hung_for(hangs.then_some(log.max(store)));
@@ -352,6 +356,7 @@ impl Pace {
         self.interval = if has_changed {
             PASS_INTERVAL_MIN
         } else {
+            // Each pass without a change lengthens the interval by a quarter.
             (self.interval * 5 / 4).min(PASS_INTERVAL)
         };
         let earliest = Instant::now() + PASS_INTERVAL_MIN;
@@ -385,7 +390,7 @@ async fn warn_if_ineligible(ctx: Arc<ReconcilerContext>) {
 
         match ineligibility(&ctx, &ctx.meta.view()) {
             None => warned = None,
-            // The loss of the links is logged already.
+            // An inactive node is what the operator asked for, and the transport already logs lost links.
             Some(Ineligible::NotActive | Ineligible::Isolated) => {}
             // This is normal during startup, when the clock offset is not measured yet.
             Some(Ineligible::ClockUnconfirmed) if !is_settled => {}
@@ -485,13 +490,14 @@ async fn register(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
                         ..MetaCall::default()
                     };
                     Request {
+                        // 0 selects the receiver's default timeout.
                         timeout_ms: 0,
                         trace: None,
                         kind: Some(request::Kind::Meta(call)),
                     }
                 };
-                // If this node has moved, the leader cannot reach it, so this node does not learn who the leader is.
-                // Send the update to every member.
+                // If this node's address has changed, the leader cannot reach it, so this node does not learn who the
+                // leader is. Send the update to every member.
                 for other in ctx
                     .meta
                     .view()
@@ -500,7 +506,8 @@ async fn register(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
                 {
                     drop(ctx.peers.call(other.node_id, request(), PASS_INTERVAL).await);
                 }
-                // Also try the seeds. The members may have moved too, and a node without metadata knows no members.
+                // Also try the seeds. The members' addresses may have changed too, and a node without metadata knows no
+                // members.
                 for seed in &seeds {
                     drop(ctx.peers.call_address(seed, request(), PASS_INTERVAL).await);
                 }
@@ -510,8 +517,8 @@ async fn register(ctx: Arc<ReconcilerContext>, me: Member, seeds: Vec<String>) {
     }
 }
 
-/// Stops this node if the cluster has removed it, because its id must not be used again. It waits for two consecutive
-/// checks, so that the response to a removal requested through this node is sent first.
+/// Stops this node if the cluster has removed it, because its id must not be used again. Two consecutive checks must
+/// see the removal, so that the response to a removal requested through this node is sent first.
 async fn exit_if_removed(ctx: Arc<ReconcilerContext>, fatal: UnboundedSender<FatalError>) {
     let mut ticker = interval(REMOVAL_CHECK_INTERVAL);
     let mut seen = 0;

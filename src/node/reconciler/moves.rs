@@ -1,7 +1,9 @@
 //! Plans moves and splits and follows their progress, while this node leads the meta group.
 //!
+//! A member is *silent* if it does not respond.
+//!
 //! Each pass collects the members' status reports, asks `metadata::placement` what should change, and writes the result
-//! to the metadata. The shards' leaders then carry it out (`groups.rs` and `splits.rs`).
+//! to the metadata. The shards' leaders then carry out the plan (`groups.rs` and `splits.rs`).
 //!
 //! # Contract
 //! Progress is judged here and not by the shard's leader, so a move counts as stuck even if that leader keeps changing.
@@ -30,7 +32,8 @@ use super::{PASS_INTERVAL, Pace, REPORT_TIMEOUT, REST_MAX, ReconcilerContext, ST
 
 /// Maximum number of shard records that are being written at once.
 const WRITES_MAX: usize = 32;
-/// A move is stuck after this long without progress, plus the time to install what it has sent at this rate.
+/// A move is stuck after this long without progress, plus the time to install the snapshot bytes that it has sent, at
+/// [`INSTALL_BYTES_PER_SECOND`].
 const IDLE_MAX: Duration = Duration::from_secs(60);
 const INSTALL_BYTES_PER_SECOND: u64 = 32 << 20;
 /// Once a snapshot has started over this many times, only getting further than before counts as progress.
@@ -80,7 +83,8 @@ impl LeaderJob for PlacementJob {
     }
 
     fn reset(&mut self) {
-        // A voter that keeps crashing may take the quorum with it each time.
+        // Keep the time that each member has been silent. A voter that keeps crashing may cause a loss of quorum each
+        // time, and would otherwise never be replaced.
         let silences = Silences {
             was_calm: false,
             ..std::mem::take(&mut self.planner.silences)
@@ -107,10 +111,13 @@ struct Planner {
     observed: Observed,
     /// The members that were not presumed down when the latest reports were requested.
     alive: BTreeSet<u64>,
-    /// Until when those reports can be reused, if they showed that nothing needs to change or is changing.
+    /// Until when the latest reports can be reused. `None` unless they showed that nothing is changing or needs to
+    /// change.
     quiet_until: Option<Instant>,
-    /// The state of each member, and whether it is alive and live.
+    /// For each member: its id, its state, whether it is in `alive`, and whether it is *live* (it responds and can
+    /// write to its disk).
     members: Vec<(u64, i32, bool, bool)>,
+    /// When `members` last changed.
     stable_since: Option<Instant>,
     silences: Silences,
     moves: BTreeMap<u64, Progress>,
@@ -123,7 +130,8 @@ struct Planner {
 impl Planner {
     /// Plans one round, and returns whether it changed the metadata.
     async fn pass(&mut self, ctx: &ReconcilerContext) -> Result<bool> {
-        // The view must be older than the reports. Otherwise a completed move could look as if it had not begun.
+        // Read the metadata before requesting the reports. Otherwise a completed move could look as if it had not
+        // begun.
         let view = ctx.meta.view();
         let alive = alive(ctx, &view);
         let has_hung = self.observed.live.iter().any(|node| ctx.peers.is_disk_hung(*node));
@@ -136,7 +144,8 @@ impl Planner {
         self.observe(&view, &reports);
         self.observed.base_idle_for = ctx.control.base_idle_for();
         let changes = placement::changes(&view, &self.observed);
-        // What placement waits for is timed from the last change of the members, so no wait gets much longer.
+        // Placement's delays count from the last change of the members. Resting for a quarter of the time since that
+        // change lengthens each delay only a little.
         let rest = (self.observed.stable_for / 4).clamp(PASS_INTERVAL, REST_MAX);
         self.quiet_until = (changes.is_empty() && self.is_at_rest(&view)).then(|| Instant::now() + rest);
         let has_changed = commit(ctx, &changes).await?;
@@ -286,19 +295,20 @@ async fn call(ctx: &ReconcilerContext, change: meta_call::Kind) -> Result<()> {
     outcome.map(drop)
 }
 
-/// The time that counts towards the rebuild of each member that is not live, even if it can still be heard. It stands
-/// still during an outage: the last nodes to return from one get the whole delay, but short outages cannot postpone a
-/// rebuild for ever.
+/// For each member that is not live, the time that counts towards rebuilding its replicas elsewhere. That includes a
+/// member that can still be heard. The time is paused, and not reset, during an outage of the cluster. So the last
+/// nodes to return still get the whole delay, but repeated short outages cannot postpone a rebuild indefinitely.
 #[derive(Debug, Default)]
 struct Silences {
     counted: BTreeMap<u64, Duration>,
     counted_at: Option<Instant>,
-    /// Whether there was no outage then, and this node has led since.
+    /// Whether there was no outage at `counted_at`, and this node has led the meta group since.
     was_calm: bool,
 }
 
 impl Silences {
-    /// Replaces each reported silence with the part of it that counts. `saved` has the seconds in the metadata.
+    /// Replaces each reported silence with the part of it that counts. `saved` has the counted seconds that are stored
+    /// in the metadata, and `is_calm` says that the cluster has no outage now.
     fn count(&mut self, silent: &mut BTreeMap<u64, Duration>, saved: &BTreeMap<u64, u64>, is_calm: bool, now: Instant) {
         let elapsed = now - self.counted_at.unwrap_or(now);
         let added = if is_calm && self.was_calm {
@@ -307,13 +317,14 @@ impl Silences {
             Duration::ZERO
         };
         for (node, silence) in silent.iter_mut() {
-            // A member starts over if it was heard while this node may not have been watching.
+            // A member's count starts over if the member was heard while this node may not have been watching.
             let before = if self.was_calm || *silence >= elapsed {
                 self.counted.get(node)
             } else {
                 None
             };
-            // The member may have been heard since its silence was saved.
+            // The member may have been heard since its silence was saved, so never count more than its reported
+            // silence.
             let inherited = Duration::from_secs(saved.get(node).copied().unwrap_or(0)).min(*silence);
             *silence = before
                 .map_or(added.min(*silence), |before| *before + added)
@@ -332,7 +343,7 @@ impl Silences {
 struct Progress {
     status: MoveStatus,
     advanced_at: Instant,
-    /// The bytes that the latest attempt has sent, and the most that any has.
+    /// The bytes that the latest attempt to send a snapshot has sent, and the most that any attempt has sent.
     sent: u64,
     sent_max: u64,
     restarts: u32,

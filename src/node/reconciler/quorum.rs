@@ -1,9 +1,12 @@
 //! Detects groups that have lost their quorum, and publishes the gauges for redundancy.
 //!
+//! The reconciler runs [`watch()`] on every node. A voter is *silent* if nothing has arrived from its node recently,
+//! and *stalled* if its node responds but its replica takes no entries.
+//!
 //! # Contract
 //! Every node assesses every group by itself, so the reports do not depend on a leader. A quorum counts as lost once
-//! too many voters have been detected as silent or stalled, that has lasted for another [`LOSS_GRACE`], and no
-//! reachable node leads the group. A node cannot tell dead peers from a partition that cuts it off.
+//! too many voters have been silent or stalled for [`LOSS_GRACE`] since that was detected, and no reachable node leads
+//! the group. A node cannot tell dead peers from a partition that cuts it off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +23,8 @@ use tokio::time::Instant;
 use super::{ReconcilerContext, alive, has_room, is_disk_hung};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How often the groups are assessed while every member runs. Only stalled or suspended replicas can then matter.
+/// How often the groups are assessed while every member runs. A quorum can then be lost only through replicas that are
+/// stalled, or *suspended* because their data cannot be trusted.
 const HEALTHY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a majority must stay silent. Peers also look silent for a moment after this process was paused.
 const LOSS_GRACE: Duration = Duration::from_millis(1_500);
@@ -113,13 +117,15 @@ fn assess(
     live: &BTreeSet<u64>,
     counts: impl Fn(u64, Option<&GroupStatus>) -> bool,
 ) -> BTreeMap<u64, Redundancy> {
-    // A peer can be live before the local metadata lists it, or after that lists it as removed.
+    // A peer can be live before the local metadata lists it, or after the metadata lists it as removed. So also ask the
+    // transport.
     let responds = |node: u64| live.contains(&node) || !ctx.peers.is_silent(node);
     // A node that is about to exit, or is repairing its store, responds but does not vote.
     let is_live =
         |node: u64| responds(node) && !is_disk_hung(ctx, node) && ctx.peers.stop_phase(node) != StopPhase::Drained;
     let from_replica = |group_id: u64, is_assigned: bool| {
-        // A replica that was dropped from its group keeps an outdated list of voters.
+        // A replica that was dropped from its group keeps an outdated list of voters, so use only a replica that is
+        // assigned to this node or leads.
         let group = ctx
             .groups
             .group(group_id)
@@ -144,12 +150,12 @@ fn assess(
         .collect()
 }
 
-/// Returns the groups that the live peers lead. Such a leader may reach voters that this node does not. If it does not
-/// either, it soon stops reporting itself as the leader.
+/// Returns the groups that the live peers lead. Such a leader may reach voters that this node does not. A leader that
+/// reaches no quorum soon stops reporting itself as the leader.
 async fn led_by_peers(ctx: &ReconcilerContext, live: &BTreeSet<u64>) -> BTreeSet<u64> {
     let peers = live.iter().copied().filter(|node| *node != ctx.me).collect();
     let reports = ctx.control.statuses_of(peers, STATUS_TIMEOUT).await.by_node;
-    // A leader whose disk hangs may not have learned that it was deposed.
+    // A leader whose disk hangs may not have learned that it was deposed, so ignore its report.
     let working = reports.iter().filter(|(node, _)| !ctx.peers.is_disk_hung(**node));
     let led = working.flat_map(|(node, status)| status.groups.iter().filter(|group| group.leader == *node));
     led.map(|group| group.group_id).collect()

@@ -1,10 +1,12 @@
 //! Decides whether this node is ready: it can serve requests, and its replicas are current enough that a rolling
 //! restart can move on to the next node.
 //!
+//! Probes and load balancers see the result at `/readyz`. A *link* is the pair of connections between two nodes.
+//!
 //! # Contract
 //! After a start, or after losing contact with a quorum, the node is unready until each of its replicas is a voter and
-//! has caught up with its leader. Lag is not checked after that, because under overload it would take all nodes out of
-//! the load balancer together. `cluster health` reports lag instead.
+//! has caught up with its leader. Lag is not checked after that, because under overload such a check would take all
+//! nodes out of the load balancer together. `cluster health` reports lag instead.
 //!
 //! Each node sends on the connections that it has dialled, so a link can work in one direction only, as when a name
 //! still resolves to an old address. A ready node has links in both directions with a majority and with its leaders. To
@@ -98,12 +100,13 @@ pub(crate) async fn watch(ctx: Arc<ReconcilerContext>) {
 }
 
 /// Sends the clients of an unready node elsewhere; runs until the node stops. A load balancer places only new
-/// connections, and workers would not poll again for a minute.
+/// connections, and workers would not poll again for a minute. So this asks clients to reconnect, and ends their polls.
 pub(crate) async fn redirect_clients(ctx: Arc<ReconcilerContext>) {
     let mut ready = ctx.health.watch_ready();
     drop(ready.wait_for(|is_ready| *is_ready).await);
     while ready.wait_for(|is_ready| !is_ready).await.is_ok() {
-        // Clients come back if their balancer is slow, if they have none, or if no node is ready.
+        // Clients come back if their balancer is slow, if they have none, or if no node is ready. So repeat the
+        // request, with growing pauses.
         let mut pause = REDIRECT_PAUSE_MIN;
         while timeout(pause, ready.wait_for(|is_ready| *is_ready)).await.is_err() {
             if ctx.health.is_stopping() {
@@ -149,7 +152,8 @@ fn missing_quorum(ctx: &ReconcilerContext) -> Option<String> {
     is_isolated(ctx).then(|| "it has no direct links with a majority".to_string())
 }
 
-/// Reports a lasting failure of the link with a leader, or with a majority. `failing` holds when each link failed.
+/// Reports a lasting failure of the link with a leader, or with a majority. `failing` holds the time at which each link
+/// began to fail.
 fn missing_link(ctx: &ReconcilerContext, failing: &mut BTreeMap<u64, Instant>) -> Option<String> {
     let view = ctx.meta.view();
     let members = view.present_nodes();
@@ -196,7 +200,8 @@ fn not_reached_by(ctx: &ReconcilerContext, node: u64) -> String {
     )
 }
 
-/// Unlike a response, a heartbeat arrives on a connection that the peer has dialled.
+/// Returns whether `node` can connect to this node, judging by its heartbeats. Unlike a response, a heartbeat arrives
+/// on a connection that the peer has dialled.
 fn is_reached_by(ctx: &ReconcilerContext, node: u64) -> bool {
     let within = DOWN_AFTER + ctx.peers.round_trip_to(node).allowance(Wait::Silence);
     ctx.clocks
@@ -204,8 +209,8 @@ fn is_reached_by(ctx: &ReconcilerContext, node: u64) -> bool {
         .is_some_and(|at| at.elapsed() < within)
 }
 
-/// Reports a working peer whose link with this node fails. A peer that has a problem of its own does not count, or a
-/// single one could keep a restarted cluster out of service.
+/// Reports a working peer whose link with this node fails. A peer that has a problem of its own does not count, or one
+/// faulty peer could keep a restarted cluster out of service.
 fn one_way_link(ctx: &ReconcilerContext, reports: &Responses<StatusReply>) -> Option<String> {
     let others = reports
         .by_node
@@ -279,7 +284,8 @@ async fn lag(ctx: &ReconcilerContext, waits_for_leaders: bool) -> Option<String>
             ));
         }
     }
-    // Just after a start, a silent peer may be one whose first connection is still on its way.
+    // Just after a start, a silent peer may be one whose first connection is still being established. So skip only the
+    // peers that cannot be dialled either.
     let is_down = |node: &u64| ctx.peers.is_silent(*node) && ctx.peers.cannot_dial(*node);
     let asked = view.present_nodes().filter(|node| !is_down(node)).collect();
     let reports = ctx.control.statuses_of(asked, STATUS_TIME).await;
@@ -311,6 +317,7 @@ async fn replica_lag(
 ) -> Option<String> {
     let name = group_name(group_id);
     // A replica remembers its leader across a restart, and on an idle cluster it is already at the leader's position.
+    // So also require recent contact with a quorum.
     let group = ctx
         .groups
         .group(group_id)
@@ -342,7 +349,7 @@ async fn replica_lag(
             group.applied()
         ));
     }
-    // Beyond three, the meta group gains voters only in pairs.
+    // Beyond three, the meta group gains voters only in pairs. So once it has three, this node need not be a voter.
     let has_room = group_id != META_GROUP || led.voters.len() < 3;
     (must_vote && has_room && !led.voters.contains(&ctx.me)).then(|| format!("its replica of {name} does not vote yet"))
 }

@@ -1,8 +1,11 @@
 //! Creates the replicas that are assigned to this node, and deletes those that have moved away.
 //!
+//! These loops are part of the reconciler, and run on every node.
+//!
 //! # Contract
-//! A replica is deleted only if the metadata does not assign it, and a current leader of its group does not list it.
-//! After a split, the replicas of both the parent and the child are therefore kept until the shard map lists the child.
+//! A replica is deleted only if the metadata does not assign it, and a current leader of its group does not list it as
+//! a voter or learner. After a split, the replicas of both the parent and the child are therefore kept until the shard
+//! map lists the child.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,7 +56,8 @@ fn has_assigned_replicas_only(ctx: &ReconcilerContext) -> bool {
 async fn create_assigned(ctx: &ReconcilerContext) {
     let view = ctx.meta.view();
     for shard in view.shards().filter(|shard| is_assigned(shard, ctx.me)) {
-        // A parent that has yet to apply its split creates the child with its rows, which saves a snapshot.
+        // A parent that has yet to apply its split creates the child with its rows, which saves a snapshot. So do not
+        // create an empty child while a local replica still has the child's slots.
         let is_parent = |group: &Group| {
             group
                 .extent()
@@ -123,8 +127,9 @@ async fn remove_dropped(ctx: &ReconcilerContext, unassigned: &mut BTreeMap<u64, 
 
 /// Returns whether node `me` may delete its replica, whose status is `own`.
 fn is_dropped(me: u64, shard: &Shard, own: &GroupStatus, leader: Option<&GroupStatus>) -> bool {
-    // A deposed leader may not know that this replica was added. Terms do not tell, because a dropped replica may
-    // have campaigned.
+    // A deposed leader may not know that this replica was added, so trust only a leader that has applied at least as
+    // much as this replica. Terms cannot show that a leader is deposed, because a dropped replica may have raised its
+    // term by campaigning.
     let current =
         leader.filter(|leader| leader.applied_index >= own.applied_index || planted!(ReplicaDeletedOnStaleReport));
     !is_assigned(shard, me)

@@ -1,6 +1,9 @@
-//! Two background loops that track storage. One measures this node's disk, and tells each shard how much room a quorum
-//! of its replicas has, so that the shard can reject work in time. The other sends each namespace's usage to all
+//! Two loops of the reconciler that track storage. One measures this node's disk, and tells each shard how much room a
+//! quorum of its replicas has, so that the shard can reject work in time. The other sends each namespace's usage to all
 //! members, which need it to enforce quotas.
+//!
+//! A disk's *room* is the space that the node may still use, as a percentage of its reserve. It is compared with the
+//! `Room::FOR_*` threshold for each kind of work.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,14 +16,15 @@ use bristlecone_runtime::{next_tick, tick};
 use bristlecone_storage::vfs::Space;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{ReconcilerContext, broadcast_clock, is_disk_hung};
+use super::{ReconcilerContext, broadcast_heartbeat, is_disk_hung};
 
 /// The longest and shortest intervals between reports of changes.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(2);
-/// Interval between complete reports, which repair lost ones and inform new nodes.
+/// Interval between complete reports, which make up for lost reports and inform new nodes.
 const COMPLETE_REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// Deletions are reported before this replica has applied them.
+/// The delay before a compaction that should free space. Deletions are reported before this replica has applied them,
+/// so an immediate compaction would miss them.
 const COMPACTION_DELAY: Duration = Duration::from_secs(1);
 
 /// Measures the disk, and acts on the result.
@@ -46,7 +50,8 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
             let of_quorum = room_of_quorum(&ctx, &Vec::from_iter(placement::planned_voters(shard)));
             most = most.max(of_quorum);
             if let Some(replica) = ctx.groups.group(shard.group_id) {
-                // The leader will go on writing. If it could not, this replica would be needed to commit deletions.
+                // A replica that is short of space refuses entries only if a quorum has room without it. Otherwise it
+                // is needed to commit the deletions that free space.
                 let is_short = mine < Room::FOR_REPLICATION && of_quorum >= Room::FOR_RUNNING_WORK;
                 // A move needs its old voters too, until the new ones have taken over.
                 let can_spare = |voters: &&[u64]| room_of_quorum(&ctx, voters) >= Room::FOR_RUNNING_WORK;
@@ -69,7 +74,8 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
             .stored_bytes(|group_id| ctx.groups.group(group_id).is_some())
             .values()
             .sum();
-        // Compact when the disk begins to run out, and then whenever deletions could make a difference.
+        // Compact when the disk begins to run out, and then whenever deletions have reduced the stored bytes by `step`,
+        // an eighth of the minimum free space.
         let step = (free_min(Space {
             free: 0,
             total: ctx.disk.size(),
@@ -88,17 +94,17 @@ pub(super) async fn watch_disk(ctx: Arc<ReconcilerContext>) {
         if compact_at.take_if(|at| *at <= Instant::now()).is_some() {
             let store = Arc::clone(&ctx.shard_context.store);
             let blocker = tasks.clone();
-            // A failure stops the store, which its next write reports.
+            // The result can be ignored: a failure stops the store, and the next write reports that.
             tasks.spawn(async move { drop(blocker.blocking(move || store.compact()).await) });
         }
         if mine < Room::AMPLE {
-            broadcast_clock(&ctx, &view);
+            broadcast_heartbeat(&ctx, &view);
         }
         tick(ctx.disk.check_interval(is_any_short)).await;
     }
 }
 
-/// Returns whether a member's disk has room for new work, or may have.
+/// Returns whether a member's disk has room for new work. A member whose room is unknown counts as having room.
 pub(crate) fn has_room(ctx: &ReconcilerContext, node: u64) -> bool {
     match node == ctx.me {
         true => !ctx.health.is_disk_full(),
@@ -106,7 +112,8 @@ pub(crate) fn has_room(ctx: &ReconcilerContext, node: u64) -> bool {
     }
 }
 
-/// Returns the room that a quorum of `voters` has. If fewer are live, it is the least room among them.
+/// Returns the room that a quorum of `voters` has. If the room of fewer voters than a quorum is known, returns the
+/// least room among them.
 fn room_of_quorum(ctx: &ReconcilerContext, voters: &[u64]) -> Room {
     let room = |node: u64| {
         if is_disk_hung(ctx, node) {

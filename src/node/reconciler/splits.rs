@@ -1,5 +1,7 @@
 //! Performs the shard splits that are planned in the metadata, and then records the result in the shard map.
 //!
+//! The reconciler runs this loop on every node.
+//!
 //! # Contract
 //! Each step depends only on the planned split (the *intent*) and on the local replica, so a split continues after any
 //! change of leader. The shard's leader updates the map only once its own replica has applied the split, which proves
@@ -19,7 +21,7 @@ use super::{PASS_INTERVAL, ReconcilerContext, STEP_TIMEOUT};
 pub(super) async fn run(ctx: Arc<ReconcilerContext>) {
     let mut views = ctx.meta.watch();
     let mut groups = ctx.groups.watch_list();
-    // The children of the intents that had been seen before the latest flush.
+    // The child group ids of the planned splits for which the store has already been flushed.
     let mut flushed_for = BTreeSet::new();
     loop {
         let view = Arc::clone(&views.borrow_and_update());

@@ -1,4 +1,5 @@
-//! The flags that say where namespaces may archive to.
+//! Validates the `--archival-*` flags of a node, which say where namespaces may archive to, and turns them into
+//! [`ArchivalOptions`].
 
 use std::path::{Path, PathBuf};
 

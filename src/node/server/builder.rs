@@ -1,4 +1,4 @@
-//! Collects the settings of an embedded server.
+//! Collects the settings of an embedded server, which is a node that an application runs in its own process.
 //!
 //! # Contract
 //! The builder fills in the same [`Settings`] as the flags of `bristlecone start`, so both have the same defaults and
@@ -19,7 +19,8 @@ use super::settings::Settings;
 use super::{Error, Server};
 use crate::{NodeConfig, PeerTlsOptions, RequestedNamespace, Role};
 
-/// The CLI's default is all the memory that the process may use, which would leave none for the application.
+/// The CLI's default is the control group's whole memory limit, or half of the machine's memory, which could leave too
+/// little for the application.
 const MEMORY_LIMIT_DEFAULT: &str = "1GiB";
 
 /// The settings of a [`Server`]. Each method corresponds to the flag of `bristlecone start` with the same name, and
@@ -31,14 +32,15 @@ pub struct ServerBuilder {
     file: Option<PathBuf>,
     in_memory: bool,
     namespaces: Vec<String>,
-    /// Only the application's implementations. The files are in `settings`.
+    /// The claim mapper, wrapper and authorizer that the application supplies. The paths of the auth files are in
+    /// `settings`.
     auth: AuthOptions,
 }
 
 impl ServerBuilder {
     /// Validates the settings, and starts the node in the background on the current tokio runtime, which must have I/O
-    /// and time enabled. Use [`Server::ready`] to wait for it. Blocks briefly to read the configuration file and to
-    /// resolve the listen addresses.
+    /// and time enabled. Use [`Server::ready`] to wait for the node. Blocks briefly to read the configuration file and
+    /// to resolve the listen addresses.
     ///
     /// # Errors
     /// [`Error::Config`] if the settings are invalid, or if there is no runtime.
@@ -50,7 +52,7 @@ impl ServerBuilder {
         Ok(server)
     }
 
-    /// Reads settings from a TOML file, as `--config` does. The other methods override it, whatever their order.
+    /// Reads settings from a TOML file, as `--config` does. The other methods override the file, whatever their order.
     pub fn config_file(self, path: impl Into<PathBuf>) -> Self {
         Self {
             file: Some(path.into()),
@@ -58,8 +60,9 @@ impl ServerBuilder {
         }
     }
 
-    /// Stores the node's data in this directory. While it is empty, the node also needs [`ServerBuilder::bootstrap`],
-    /// [`ServerBuilder::bootstrap_expect`] or [`ServerBuilder::join`], or it waits for `bristlecone cluster join`.
+    /// Stores the node's data in this directory. While the directory is empty, the node also needs
+    /// [`ServerBuilder::bootstrap`], [`ServerBuilder::bootstrap_expect`] or [`ServerBuilder::join`], or it waits for
+    /// `bristlecone cluster join`.
     pub fn data_dir(self, dir: impl Into<PathBuf>) -> Self {
         self.with(|settings| settings.data_dir = Some(dir.into()))
     }
@@ -102,7 +105,7 @@ impl ServerBuilder {
         self.with(|settings| settings.advertise = Some(address.to_string()))
     }
 
-    /// Sets the `host:port` at which other nodes reach this one, if that is not the internal listen address.
+    /// Sets the `host:port` at which other nodes reach this node, if that is not the internal listen address.
     pub fn internal_advertise(self, address: impl ToString) -> Self {
         self.with(|settings| settings.internal_advertise = Some(address.to_string()))
     }
@@ -122,7 +125,7 @@ impl ServerBuilder {
         self.with(|settings| settings.ui_ip = Some(ip.to_string()))
     }
 
-    /// Puts all paths of the web console below this one, such as `/temporal`.
+    /// Puts all paths of the web console below this prefix, such as `/temporal`.
     pub fn ui_public_path(self, path: impl Into<String>) -> Self {
         self.with(|settings| settings.ui_public_path = Some(path.into()))
     }
@@ -191,8 +194,8 @@ impl ServerBuilder {
         self.with(|settings| settings.bootstrap = Some(true))
     }
 
-    /// Creates one cluster together with the nodes in [`ServerBuilder::join`], once this many are there, unless they
-    /// already have a cluster.
+    /// Creates one cluster together with the nodes in [`ServerBuilder::join`], once this many nodes are running. If any
+    /// of them already has a cluster, joins that cluster instead.
     pub fn bootstrap_expect(self, nodes: u32) -> Self {
         self.with(|settings| settings.bootstrap_expect = Some(nodes))
     }
@@ -252,7 +255,8 @@ impl ServerBuilder {
         })
     }
 
-    /// Allows listening on addresses that other machines can reach without TLS or authorization. It turns nothing off.
+    /// Allows listening on addresses that other machines can reach without TLS or authorization. TLS and authorization
+    /// stay on if they are configured.
     pub fn insecure(self) -> Self {
         self.with(|settings| settings.insecure = Some(true))
     }
@@ -273,8 +277,9 @@ impl ServerBuilder {
         self.with(|settings| settings.audit_log = Some(path.into()))
     }
 
-    /// Replaces the built-in claim mapper, and turns authorization on. API keys, admin keys, JWTs and certificate roles
-    /// then have no effect; [`ServerBuilder::wrap_claim_mapper`] keeps them.
+    /// Replaces the built-in claim mapper, which turns a call's credentials into an identity and roles, and turns
+    /// authorization on. API keys, admin keys, JWTs and certificate roles then have no effect;
+    /// [`ServerBuilder::wrap_claim_mapper`] keeps them.
     pub fn claim_mapper(mut self, mapper: impl ClaimMapper) -> Self {
         self.auth.claim_mapper = Some(Arc::new(mapper));
         self
@@ -356,7 +361,7 @@ impl ServerBuilder {
         for namespace in self.namespaces.into_iter().map(RequestedNamespace::named) {
             namespace
                 .validate(&config.settings)
-                .with_context(|| format!("namespace {:?}", namespace.name))?;
+                .with_context(|| format!("invalid namespace {:?}", namespace.name))?;
             config.namespaces.push(namespace);
         }
         // The in-memory store can neither send nor receive a snapshot.

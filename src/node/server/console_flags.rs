@@ -52,7 +52,7 @@ impl ConsoleFlags {
 /// Parses an IP address, which may be in brackets, or `localhost`.
 ///
 /// # Errors
-/// `text` is neither.
+/// `text` is neither an IP address nor `localhost`.
 pub fn parse_ip(text: &str) -> Result<IpAddr, String> {
     match text {
         "localhost" => Ok(IpAddr::from([127, 0, 0, 1])),

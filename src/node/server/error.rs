@@ -30,7 +30,10 @@ pub enum Error {
     Stopped,
     /// The server has ended, but some of its work is stuck, usually on a disk that does not respond. Its data directory
     /// stays locked until the process exits, and the exit may abort inside RocksDB.
-    #[error("the server has ended, but could not close its storage in time")]
+    #[error(
+        "the server has ended, but could not close its storage in time, usually because the disk does not respond; \
+         the data directory stays locked until this process exits"
+    )]
     NotReleased,
 }
 

@@ -28,13 +28,15 @@ pub struct StartSettings {
 }
 
 impl StartSettings {
-    /// `merged` are the `flags` on top of the content of `file`. `validate` checks merged settings as a start does.
+    /// `merged` is the result of merging `flags` with the content of `file`. `validate` checks merged settings as a
+    /// start does.
     pub fn new(
         flags: Settings,
         file: Option<PathBuf>,
         merged: &Settings,
         validate: fn(Settings) -> anyhow::Result<()>,
     ) -> Self {
+        // A pipe can be read only once, so its content is kept in `fixed` instead of being read again.
         let file = file.filter(|path| !is_special(path));
         Self {
             fixed: if file.is_some() { flags } else { merged.clone() },
@@ -169,7 +171,7 @@ impl Settings {
         clear(&mut [&mut self.backup_key_file]);
         clear(&mut [&mut self.archival_key_file]);
         clear(&mut [&mut self.dynamic_config]);
-        // The ports only seem to be unprotected without those settings.
+        // The cleared settings may be the ones that protect the ports, so skip the check for unprotected ports.
         self.insecure = has_pipe.then_some(true).or(self.insecure);
         self
     }

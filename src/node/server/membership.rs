@@ -1,4 +1,5 @@
-//! Validates the settings that say how a node finds or creates its cluster, and where it runs.
+//! Validates the settings that say how a node finds or creates its cluster, and where it runs. `settings.rs` calls
+//! these functions.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,7 +27,7 @@ pub(super) fn role(settings: &Settings) -> anyhow::Result<Role> {
         replication_factor,
         ..
     } = *settings;
-    // An empty variable or a trailing comma gives an empty item.
+    // An empty environment variable or a trailing comma gives an empty item, so drop those.
     let seeds: Vec<String> = settings
         .join
         .iter()
@@ -57,6 +58,7 @@ pub(super) fn role(settings: &Settings) -> anyhow::Result<Role> {
         (1..=FIRST_MEMBERS_MAX).contains(&(expect as usize)),
         "--bootstrap-expect: a cluster must start with 1 to {FIRST_MEMBERS_MAX} nodes, not {expect}"
     );
+    // By default, every node that creates the cluster can lead a shard.
     let shards = shards.unwrap_or(expect.max(SHARDS_DEFAULT));
     ensure!(
         (1..=1024).contains(&shards),

@@ -99,7 +99,7 @@ impl Server {
             }
         };
         tokio::select! {
-            // A node that fails is never marked as unready.
+            // Check for the end first, because a node that has failed may still be marked as ready.
             biased;
             _ = self.ended() => {}
             Some(info) = ready => return Ok(info),
@@ -144,7 +144,7 @@ impl Server {
         match self.wait_for(|progress| progress.released).await {
             Some(true) => outcome,
             Some(false) | None => {
-                // The error returned here has no room for the cause.
+                // `NotReleased` cannot carry the error with which the server ended, so log that error.
                 if let Err(error) = outcome {
                     tracing::error!(%error, "the server has ended");
                 }
@@ -180,7 +180,8 @@ impl Server {
         self.stop.send_replace(Some(cause));
     }
 
-    /// Like [`Server::wait`], but does not wait for the release. That suits only a caller that ends with `_exit`.
+    /// Like [`Server::wait`], but does not wait until the resources are released. That suits only a caller that ends
+    /// with `_exit`.
     #[doc(hidden)]
     pub async fn ended(&self) -> Result<(), Error> {
         let outcome = self.wait_for(|progress| progress.outcome.clone()).await;
@@ -193,7 +194,7 @@ impl Server {
         Some(self.running().await?.info)
     }
 
-    /// Waits until the node has started. Returns `None` if it ends first.
+    /// Waits until the node has started. Returns `None` if the node ends first.
     async fn running(&self) -> Option<Running> {
         let settled = |progress: &Progress| match progress {
             Progress {

@@ -1,4 +1,5 @@
-//! Parses and validates the namespaces and search attributes that a node is asked to create.
+//! Parses and validates the namespaces and search attributes that a node is asked to create at startup, as with
+//! `--namespaces`.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,6 @@
 //! Turns the flags for TLS between nodes into [`PeerTlsOptions`].
+//!
+//! Nodes use either external certificates, or the cluster's built-in CA.
 
 use std::fmt;
 use std::path::Path;
@@ -42,7 +44,7 @@ impl Settings {
         Ok(match (join_token, join_token_file, external) {
             (None, None, external) => external.map(PeerTlsOptions::External),
             (Some(Token(text)), None, None) => {
-                // A long path would pass as a token, which anybody could guess.
+                // A path that is long enough would be accepted as the token, and a path is easy to guess.
                 ensure!(
                     !Path::new(&text).exists(),
                     "--join-token is the path of a file; use --join-token-file"

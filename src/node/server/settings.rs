@@ -39,7 +39,8 @@ const API_PORT_DEFAULT: u16 = 7233;
 const HTTP_PORT_DEFAULT: u16 = 7243;
 const LISTEN_DEFAULT: &str = "127.0.0.1:7233";
 const LOG_LEVEL_DEFAULT: &str = "info";
-/// Cap on the store's memory if neither the operator nor a cgroup sets a limit, because the machine may be shared.
+/// Cap on the state store's memory if neither the operator nor a cgroup sets a limit, because the machine may be
+/// shared.
 const STORE_BYTES_UNLIMITED: usize = 256 << 20;
 
 /// Node settings. Each flag has a TOML key of the same name and an environment variable prefixed with `BRISTLECONE_`.
@@ -288,7 +289,8 @@ pub struct Settings {
     /// DNS name or URI that every node's external certificate must have [default: bristlecone-peer].
     #[arg(long, env = "BRISTLECONE_PEER_NAME", value_name = "NAME")]
     pub(super) peer_name: Option<String>,
-    /// Log level: trace, debug, info, warn, error, off, or a list of filter directives [default: info].
+    /// Log level: trace, debug, info, warn, error, off, or levels per module such as `warn,bristlecone_raft=debug`
+    /// [default: info].
     #[arg(long, env = "BRISTLECONE_LOG_LEVEL", value_name = "LEVEL")]
     pub(super) log_level: Option<String>,
     /// File to append audit records to, as JSON lines. It is reopened on SIGHUP [default: with authorization or
@@ -371,7 +373,7 @@ impl Settings {
     pub fn from_file(path: &Path) -> anyhow::Result<Self> {
         let text = read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
         let parsed = toml::from_str(&text).map_err(|mut error: toml::de::Error| {
-            // The message quotes the offending line, which must not reveal a token.
+            // The parser's message quotes the offending line, so omit the quotation if that line may contain a token.
             let offset = error
                 .span()
                 .map_or(0, |span| span.start)
@@ -407,7 +409,8 @@ impl Settings {
         }
     }
 
-    /// Splits the lists of settings that `--set` and `BRISTLECONE_SET` accept. An entry of the file is one setting.
+    /// Splits the lists of settings that `--set` and `BRISTLECONE_SET` accept. Do not call this for the configuration
+    /// file, in which each entry is one setting.
     pub fn with_set_split(self) -> Self {
         let split = |lists: Vec<String>| lists.iter().flat_map(|list| config::split_list(list)).collect();
         Self {
@@ -586,7 +589,8 @@ impl Settings {
         })
     }
 
-    /// The default port applies only next to the API's default port, because several nodes may share this host.
+    /// Returns the address of the HTTP port. The default port applies only next to the API's default port, because
+    /// several nodes may share this host.
     fn http_listen(&self, api: SocketAddr) -> anyhow::Result<Option<SocketAddr>> {
         let is_off = self.no_http.unwrap_or(false);
         ensure!(

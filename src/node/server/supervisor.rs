@@ -1,10 +1,11 @@
-//! The task that owns a node, from its start until its resources are released.
+//! The task that owns a node, from its start until its resources are released. `Server` creates the task, and watches
+//! its [`Progress`].
 //!
 //! # Contract
 //! The supervisor publishes the fields of [`Progress`] in order, except that `running` is never set if startup fails.
-//! It never ends early, so no future that a caller drops can leave a node half stopped. When the node must restart to
-//! repair its state store, or after a write to a full disk, the supervisor releases its resources, clears `running`,
-//! and starts it again on the same ports.
+//! The supervisor is independent of the futures that callers await, so dropping one of those cannot leave a node half
+//! stopped. When the node must restart to repair its state store, or after a write to a full disk, the supervisor
+//! releases the node's resources, clears `running`, and starts the node again on the same ports.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
@@ -31,7 +32,7 @@ const RESTART_RELEASE_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The pause before a restart on a full disk.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
 
-/// How far a server has come in its life.
+/// The stage that a server has reached.
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     /// The health of the node's current start.

@@ -1,11 +1,12 @@
-//! Turns the `--tls-*` flags of a node into its TLS settings.
+//! Turns the `--tls-*` flags of a node into the TLS settings of its API, HTTP, console and metrics ports.
 
 use std::path::PathBuf;
 
 use anyhow::{bail, ensure};
 use bristlecone_base::tls::{ClientAuth, TlsOptions, TlsVersion};
 
-/// The flags as `start-dev` has them. Those of `start` also come from variables and a file; see `settings.rs`.
+/// The flags of `start-dev`. For `start`, the same settings also come from environment variables and a file; see
+/// `settings.rs`.
 #[derive(Debug, clap::Args)]
 pub struct TlsFlags {
     /// Serve TLS with server.crt, server.key and, if it exists, client-ca.crt from this directory.

@@ -15,7 +15,8 @@ use url::Url;
 
 /// The path to which OTLP over HTTP sends spans.
 const TRACES_PATH: &str = "/v1/traces";
-/// The prefixes of the standard variables. Kubernetes sets others, such as `OTEL_COLLECTOR_PORT` for a service.
+/// The prefixes of the standard variables. Kubernetes sets others, such as `OTEL_COLLECTOR_PORT` for a service, and
+/// those must not cause warnings.
 const STANDARD_PREFIXES: [&str; 13] = [
     "OTEL_ATTRIBUTE_",
     "OTEL_BSP_",
@@ -32,7 +33,8 @@ const STANDARD_PREFIXES: [&str; 13] = [
     "OTEL_TRACES_",
 ];
 
-/// The flags as `start-dev` has them. Those of `start` also come from variables and a file; see `settings.rs`.
+/// The flags of `start-dev`. For `start`, the same settings also come from environment variables and a file; see
+/// `settings.rs`.
 #[derive(Debug, Default, PartialEq, clap::Args)]
 pub struct TraceFlags {
     /// Send traces to the OpenTelemetry collector at this URL, such as `http://localhost:4317` [default: no traces,
@@ -279,6 +281,7 @@ fn turned_off_by(disabled: Option<Given>, exporters: Option<&Given>, warnings: &
 
 /// Builds the collector's URL. No message quotes it, because it may hold a secret.
 fn url(given: Option<Given>, protocol: Protocol, is_insecure: bool) -> anyhow::Result<Url> {
+    // OTLP's default ports for gRPC and for HTTP.
     let port = if protocol == Protocol::Grpc { 4317 } else { 4318 };
     let Given { source, mut value } = given.unwrap_or_else(|| Given {
         source: String::new(),

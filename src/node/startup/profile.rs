@@ -1,5 +1,8 @@
 //! Describes a node's startup settings for `bristlecone doctor`.
 //!
+//! A *local* setting may differ between nodes, and a *shared* setting should be the same on all of them. A *support
+//! bundle* is the archive of diagnostics that an operator can hand to others.
+//!
 //! # Contract
 //! This is an allow-list: a setting that is not named here appears in no support bundle.
 

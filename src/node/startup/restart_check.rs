@@ -1,10 +1,13 @@
 //! Checks, while the node runs, that its files would let it start again.
 //!
+//! Startup spawns [`watch()`]. The files are the node's configuration, certificates and keys, and those in its data
+//! directory.
+//!
 //! # Contract
 //! If a file becomes invalid, a running node keeps using the content that it last loaded, so the problem would
 //! otherwise show only at the next start. An invalid file is therefore reported as making the cluster unhealthy, which
-//! stops a rolling restart. It does not make the node unready: nodes share their files, so all would leave the load
-//! balancer together.
+//! stops a rolling restart. An invalid file does not make the node unready: nodes share their files, so all nodes would
+//! leave the load balancer together.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -81,10 +84,11 @@ fn check_data(data: &DataDir, vfs: &dyn Vfs, files: &[PathBuf], log: &Log) -> an
         );
     }
     for file in log.segment_paths() {
-        // The log may have freed the segment meanwhile.
+        // The log may have freed the segment meanwhile, so check that the log still lists it.
         let is_missing = !vfs.exists(&file)? && log.segment_paths().contains(&file);
         ensure!(!is_missing, "{} is missing from the data directory", file.display());
     }
+    // Check that the identity and the keyring are readable.
     data.identity()?;
     data.keyring().map(drop)
 }

@@ -126,6 +126,8 @@ pub(crate) async fn run(ports: Ports, config: NodeConfig, env: Env) -> anyhow::R
 
 /// Opens the internal port.
 async fn listen(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Reachable> {
+    // A random id of this start, other than 0. Handshakes carry it, so that two processes of one node can be told
+    // apart.
     let boot = (env.entropy.next() as u64).max(1);
     let supported = config.feature_levels();
     let policy = Arc::new(HandshakePolicy {
@@ -165,6 +167,7 @@ async fn listen(ports: Ports, config: NodeConfig, env: Env) -> anyhow::Result<Re
     let server = PeerHandler::default();
     let joins = JoinHandler::new(server.clone());
     let node_tls = peer_tls::NodeTls::open(&config, &env, &peers).await?;
+    // Neither dial nor accept members until `Startup::connect` is called.
     peers.hold();
     peers.serve(internal, node_tls.handler(Arc::new(joins.clone())));
 
@@ -230,6 +233,7 @@ async fn identify(node: &Reachable) -> anyhow::Result<Identified> {
     if !startup.is_new {
         // Set the identity before opening the log, which can be slow. If a copy of this node probes this address in the
         // meantime, it must find that the node is running.
+        // The incarnation (the number of this start) is 0 for now, because it is determined from the log.
         policy.set_identity(&record::NodeIdentity {
             incarnation: 0,
             ..startup.identity.clone()
@@ -315,6 +319,8 @@ fn raft_env(
         config: RaftConfig {
             staging_dir: env.snapshots_dir(config),
             append_window_bytes: config.memory.append_window(),
+            // Keep at most eight times the memory limit, and at most as many segments as use half of the file
+            // descriptors that are reserved for storage.
             keep_log_total_bytes: (config.memory.limit as u64 * 8).min(files as u64 / 2 * segment_bytes),
             feature_level_max: policy.supported.max,
             prompt_group: Some(META_GROUP),
@@ -401,7 +407,7 @@ fn foundation(node: &Reachable, member: &Identified, groups: Groups) -> wiring::
         Tracer::start(options, node, env.clock.clone(), &env.tasks)
     });
     let statistics = Arc::new(Statistics::new(policy.boot));
-    // The simulation must not read the process's usage.
+    // The simulation has no threads, and must not read the real process's resource usage.
     if env.tasks.has_threads() {
         env.tasks.spawn(Arc::clone(&statistics).run());
     }
@@ -575,7 +581,7 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
 
     let service = api_service.clone();
     let mut stopping = env.stopping();
-    // The sender lives as long as the node.
+    // The wait cannot fail, because the sender lives as long as the node.
     let stopped = async move { drop(stopping.wait_for(|stop| *stop).await) };
     let (listening, listener) = oneshot::channel();
     if let Some(listeners) = listeners {
@@ -617,8 +623,9 @@ async fn open_log(
             ..LogOptions::default()
         },
         (None, None) => {
-            // Half a segment must be able to hold the largest request, including the copies of its payload in the
-            // history and in the state. The dynamic configuration file may raise the payload limit at any time.
+            // This node is in memory, so its log is small. But half a segment must be able to hold the largest request,
+            // including the copies of its payload in the history and in the state. The dynamic configuration file may
+            // raise the payload limit at any time.
             let is_raised = config.settings.core.extra_payload_bytes() > 0 || config.dynamic_config.is_some();
             let segment_bytes = if is_raised { 64 << 20 } else { 32 << 20 };
             LogOptions {
@@ -631,8 +638,8 @@ async fn open_log(
     };
 
     let dir = env.log_dir(config);
-    // The identity file is written only after the log and its watermark are durable. So if the file exists and either
-    // of them does not, data has been lost.
+    // The identity file is written only after the log and its watermark (`log.mark`) are durable. So if the file exists
+    // and either of them does not, data has been lost.
     let expect = if startup.is_new {
         Expect::Nothing
     } else {
@@ -685,11 +692,11 @@ impl Policy for HandshakePolicy {
     }
 
     fn excluding_level(&self, levels: FeatureLevels) -> Option<u32> {
-        // The cluster's level is at least the one in this node's metadata, which may be stale, and at most the locked
-        // one. Reject only a peer that supports nothing in between.
+        // The cluster's level is at least the one in this node's metadata, which may be stale, and at most the level to
+        // which this node's data directory is locked. Reject only a peer that supports nothing in between.
         let known = self.meta.get()?.borrow().cluster.feature_level;
         let locked = self.levels.get()?.locked();
-        // Metadata that has not been received yet has level 0.
+        // Metadata that has not been received yet has level 0, so use at least the lowest supported level.
         let known = known.max(self.supported.min);
         (levels.max < known || levels.min > locked.max(known)).then_some(known)
     }

@@ -1,12 +1,12 @@
 //! Checks at startup whether another cluster has replaced this one, so that the two never run the same workflows. The
-//! new cluster announces that with a *takeover record* in the backup store. Once the node runs,
+//! new cluster announces that with a takeover record in the backup store. Once the node runs,
 //! `src/backup/agent/takeover.rs` keeps watching for such records.
 //!
 //! # Contract
-//! The `takeovers` file has the records that the node has found, and the backup stores to look in. They cannot be kept
-//! in the state store, because after a crash its latest rows are missing until the log is replayed. The node looks in
-//! the backup store before it opens any Raft group, so a slow backup store never keeps other nodes from serving a
-//! shard.
+//! The `takeovers` file has the records that the node has found, and the backup stores to look in. Neither can be kept
+//! in the state store, because after a crash the store's latest rows are missing until the log is replayed. The node
+//! looks in the backup store before it opens any Raft group, so a slow backup store never keeps other nodes from
+//! serving a shard.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,7 +44,7 @@ pub(crate) async fn find(config: &NodeConfig, env: &Env, ports: &Ports) -> anyho
     }
 
     let KnownTakeovers { targets, mut records } = dir.takeovers()?;
-    // The file may be left from another node that used this directory.
+    // The file may be left from another node that used this directory, so keep only this cluster's records.
     records.retain(|record| record.cluster_id == identity.cluster_id);
 
     let look_in = async |target: &Target| {
@@ -128,7 +128,7 @@ async fn look(
     loop {
         let known = records.clone();
         let outcome = timeout_at(deadline, repository.find_takeovers(&known, |found| records.push(found))).await;
-        match outcome.context("the store did not respond in time")? {
+        match outcome.context("the backup store did not respond in time")? {
             // Also retry if credentials are missing, because their provider may be starting.
             Err(Error::Store(_) | Error::Refused(_)) if retries.has_next() => retries.pause().await,
             outcome => return Ok(outcome?),

@@ -1,5 +1,5 @@
 //! Keeps the keys with which the node signs and verifies task tokens up to date with the metadata, as keys are rotated
-//! and expire.
+//! and expire. Startup spawns the task that [`follow`] returns.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use tokio::time::timeout;
 /// How often old keys are checked for expiry.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Applies the current keys, and returns the task that applies later ones. Until the node has metadata, `tokens` keeps
-/// the key that it was given when it joined.
+/// Applies the current keys, and returns the task that applies later changes. Until the node has metadata, `tokens`
+/// keeps the key that it was given when it joined.
 pub(crate) fn follow(
     tokens: Tokens,
     mut views: watch::Receiver<Arc<MetaView>>,

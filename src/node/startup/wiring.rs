@@ -1,4 +1,5 @@
-//! Constructs the components of a node in layer order, and gives each one its dependencies.
+//! Constructs the components of a node, lower layers first, and gives each one its dependencies. `start.rs` calls
+//! [`assemble`] once the Raft groups are open.
 
 use std::sync::Arc;
 
@@ -255,7 +256,7 @@ fn clients(config: &NodeConfig, env: &Env, base: &Foundation, meta: Meta, read_f
     );
     let visibility = Arc::new(VisibilityClient::new(router.clone(), store.clone(), memory.clone()));
     let workers = WorkerRegistry::new(meta.clone(), queues.clone(), memory.workers.clone());
-    // The nodes of a restored cluster are new, but its workers are not.
+    // Treat the first start of a restored cluster as a restart, because its workers may already be running.
     let is_fresh = base.is_new && meta.view().cluster.restore.is_none();
     let workers = Arc::new(if is_fresh { workers } else { workers.after_restart() });
     let namespace_data = Arc::new(NamespaceData::new(

@@ -1,4 +1,5 @@
-//! Builds the `object_store` client of a bucket.
+//! Builds the `object_store` crate's client for one bucket in S3, Google Cloud Storage or Azure. `mod.rs` calls it on
+//! first use, and again after some failures.
 
 use std::sync::Arc;
 
@@ -24,14 +25,14 @@ pub(super) trait Bucket: ObjectStore + PaginatedListStore {}
 
 impl<T: ObjectStore + PaginatedListStore> Bucket for T {}
 
-/// Obtains credentials of any type, and leaves them in the client's cache.
+/// Obtains the credentials of any of the three clouds, and leaves them in the client's cache.
 type Authenticate = Box<dyn Fn() -> BoxFuture<'static, object_store::Result<()>> + Send + Sync>;
 
 /// A bucket's client, with its connections and cached credentials.
 pub(super) struct Client {
     pub bucket: Box<dyn Bucket>,
     authenticate: Authenticate,
-    /// Replaces the bucket's own deletion.
+    /// Set for Azure, where it deletes objects in place of `bucket`.
     deleter: Option<AzureDeleter>,
 }
 
@@ -93,7 +94,7 @@ fn gcs(settings: &Settings, connector: Connector) -> object_store::Result<Client
     for (name, value) in settings.options() {
         builder = builder.with_config(name.parse()?, value);
     }
-    // The library asks for a token before a write even when it is told to send none.
+    // The library asks for a token before a write even when it is told to send none, so give it an empty token.
     if settings.is_on("skip_signature") {
         let anonymous = StaticCredentialProvider::new(GcpCredential { bearer: String::new() });
         builder = builder.with_credentials(Arc::new(anonymous));
@@ -165,7 +166,7 @@ fn virtual_host(settings: &Settings) -> Option<String> {
     Some(url.as_str().trim_end_matches('/').to_string())
 }
 
-/// The store makes the retries. The library's own would go on for three minutes.
+/// Turns off the library's retries, which would go on for three minutes. Our `Store` makes the retries instead.
 fn no_retries() -> RetryConfig {
     RetryConfig {
         max_retries: 0,

@@ -1,5 +1,7 @@
 //! The HTTP client through which the `object_store` crate sends its requests.
 //!
+//! A *metadata service* is the local endpoint from which a cloud's machines obtain their credentials.
+//!
 //! # Contract
 //! - It uses our own TLS configuration, because no cryptography is installed as the process's default.
 //! - It follows no redirects, and never sends a request for a metadata service through a proxy.
@@ -26,11 +28,12 @@ use rustls::pki_types::pem::PemObject;
 use super::settings::{CA_BUNDLE, Settings};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(7);
-/// Outside a cloud, packets to the metadata service are often dropped silently.
+/// Short, because outside a cloud, packets to the metadata service are often dropped silently.
 const METADATA_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// In a container, EC2's service accepts the connection but its response may exceed the hop limit.
+/// Limits a whole request to a metadata service. In a container, EC2's service accepts the connection, but its response
+/// may exceed the hop limit and never arrive.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
-/// S3 closes connections that have been idle for 20 s.
+/// S3 closes connections that have been idle for 20 s, so ours are closed before that.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const IDLE_CONNECTIONS_MAX: usize = 32;
 const ERROR_BODY_BYTES_MAX: usize = 64 << 10;
@@ -177,7 +180,7 @@ pub(super) fn chain<'a>(
     error: &'a (dyn std::error::Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn std::error::Error + 'static)> {
     std::iter::successors(Some(error), |error| match error.downcast_ref::<std::io::Error>() {
-        // The source of an I/O error skips the error that it wraps.
+        // `io::Error::source` skips the error that it wraps, so use `get_ref`.
         Some(error) => error.get_ref().map(|inner| inner as &(dyn std::error::Error + 'static)),
         None => (*error).source(),
     })

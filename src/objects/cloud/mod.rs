@@ -1,4 +1,5 @@
-//! A bucket in S3, Google Cloud Storage or Azure Blob Storage, reached through the `object_store` crate.
+//! A bucket in S3, Google Cloud Storage or Azure Blob Storage, reached through the `object_store` crate. It is the
+//! backend of a `Store` whose URI names one of these clouds.
 
 mod azure_delete;
 mod client;
@@ -32,7 +33,8 @@ pub(super) struct Cloud {
     settings: Arc<Settings>,
     /// Built on first use, because that reads files. Stored with the time when it was built.
     client: Mutex<Option<(Arc<Client>, Instant)>>,
-    /// Whether credentials have ever been obtained. If so, a silent metadata service is an outage and not a mistake.
+    /// Whether credentials have ever been obtained. If so, an unreachable source of credentials is reported as an
+    /// outage, and not as a mistake in the configuration.
     had_credentials: AtomicBool,
 }
 
@@ -71,6 +73,7 @@ impl Cloud {
                 self.had_credentials.load(Ordering::Relaxed),
             )),
         };
+        // New credential or CA files could cure these failures, so drop the client. The next call builds a new one.
         if matches!(outcome, Err(Error::Denied(_) | Error::Invalid(_))) {
             self.client
                 .lock()
@@ -146,7 +149,8 @@ impl Backend for Cloud {
             // One more than the limit, to see whether the last entry is a folder.
             let max_keys = Some(PAGE_OBJECTS.min(limit + 1));
             let offset = after.and_then(just_before).filter(|offset| offset.as_str() > prefix);
-            // Without an offset, SeaweedFS returns a page token that repeats or skips objects. `!` precedes every key.
+            // Without an offset, SeaweedFS returns a page token that repeats or skips objects. So always send one: `!`
+            // sorts before every key.
             let offset = offset.or_else(|| (self.settings.uri.scheme() != Scheme::Azure).then(|| format!("{prefix}!")));
             let mut options = PaginatedListOptions {
                 offset,
@@ -156,7 +160,7 @@ impl Backend for Cloud {
             let mut objects = Vec::new();
             loop {
                 let page = self.list_page(prefix, options).await?;
-                // Some servers ignore the offset.
+                // Some servers ignore the offset, so filter the entries here.
                 let is_wanted = |path: &str| path.starts_with(prefix) && after.is_none_or(|after| path > after);
                 for entry in page
                     .result
@@ -206,8 +210,9 @@ impl Backend for Cloud {
     }
 }
 
-/// Returns a name that sorts a little before `path`. Given the name of a directory as its offset, SeaweedFS skips the
-/// objects in it, and given an offset before the prefix, it skips everything.
+/// Returns a name that sorts a little before `path`, as the offset of a listing. `path` itself will not do: given the
+/// name of a directory as its offset, SeaweedFS skips the objects in it, and given an offset before the prefix, it
+/// skips everything.
 fn just_before(path: &str) -> Option<String> {
     let mut name = path.trim_end_matches('/').to_string();
     let previous = ('!'..name.pop()?.min('~')).rfind(|previous| *previous != '/');

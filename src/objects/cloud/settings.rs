@@ -120,7 +120,8 @@ impl Settings {
         };
         let mut unsupported = None;
         for (name, variables) in variables(uri.scheme()) {
-            // Templates often leave a variable empty, and a secret that was read from a file ends with a line break.
+            // Templates often leave a variable empty, so an empty one counts as unset. A secret that was read from a
+            // file ends with a line break, so values are trimmed.
             let found = variables.iter().find_map(|variable| {
                 let variable = settings.variable(variable);
                 Some((lookup(&variable).filter(|value| !value.trim().is_empty())?, variable))
@@ -134,7 +135,7 @@ impl Settings {
             settings.values.insert(name, value);
         }
         settings.check_named_environment()?;
-        // Falling back to the machine's role would act under another identity than the operator chose.
+        // Fail instead of falling back to the machine's role, which is not the identity that the operator chose.
         if let Some(variable) = unsupported
             && !settings.has_credentials()
         {
@@ -216,7 +217,8 @@ impl Settings {
                 self.how_to_authenticate()
             )));
         }
-        // The fallback would send the token of the machine's AWS role to another provider.
+        // Without credentials, the client would fall back to the machine's AWS role, and send that role's token to
+        // another provider.
         if self.uri.scheme() == Scheme::S3 && self.get("endpoint").is_some() && !self.has_credentials() {
             let id = self.variable("AWS_ACCESS_KEY_ID");
             let key = self.variable("AWS_SECRET_ACCESS_KEY");

@@ -55,7 +55,7 @@ impl Parser {
     /// Parses the time that [`Parser::is_at_time`] has found.
     pub(super) fn time(&mut self) -> Result<Literal, FilterError> {
         let mut opened = self.opening_parentheses();
-        // The name `NOW`.
+        // Skip the name `NOW`.
         self.next();
         self.expect_token(&Token::Open)?;
         self.expect_token(&Token::Close)?;
@@ -66,7 +66,8 @@ impl Parser {
                     self.next();
                     self.duration()?.checked_mul(if sign == '-' { -1 } else { 1 })
                 }
-                // The lexer takes a minus sign directly before a number for part of that number.
+                // The lexer takes a minus sign directly before a number for part of that number, so a negative integer
+                // here is a subtraction.
                 Token::Int(..0) => Some(self.duration()?),
                 Token::Sign(sign) => return Err(FilterError::NotSupported(format!("operator '{sign}' after NOW()"))),
                 _ if opened == 0 => return Ok(Literal::Now(offset)),

@@ -1,4 +1,7 @@
 //! One end of a connection in the simulated network.
+//!
+//! A connection consists of two *pipes*, one for each direction. A *cut* is a network partition, and a *clog* holds
+//! bytes back (`model.rs`).
 
 use std::io;
 use std::pin::Pin;
@@ -15,7 +18,8 @@ use super::world::{End, wake};
 
 /// Capacity of one direction of a stream, which models the socket buffers.
 const STREAM_BYTES_MAX: usize = 256 << 10;
-/// The largest write that passes a path with a wrong MTU, and the delay of a larger one.
+/// The largest write that passes a path with a wrong MTU. A larger write is delayed by `LOSS_TIME`, which amounts to
+/// losing it.
 const PACKET_BYTES_MAX: usize = 600;
 const LOSS_TIME: Duration = Duration::from_secs(3_600);
 
@@ -86,6 +90,7 @@ impl AsyncWrite for ModelStream {
         let (path, held) = state.path_of(self.write);
         let is_lost = bytes.len() > PACKET_BYTES_MAX && state.condition(&path.from, &path.to).drops_large_packets;
         let due = Instant::now() + if is_lost { LOSS_TIME } else { state.latency(&path) };
+        // One write in four is cut short at a random length, as TCP may do.
         let piece_bytes = match state.random.below(4) {
             0 => usize::try_from(state.random.below(bytes.len().max(1) as u64) + 1).unwrap_or(1),
             _ => bytes.len(),

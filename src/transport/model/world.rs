@@ -1,4 +1,7 @@
 //! The state of the simulated network: the bytes in flight, and the faults on each path.
+//!
+//! A *pipe* is one direction of a connection. A *cut* is a network partition, and a *clog* holds bytes back until it
+//! ends (`model.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -103,8 +106,8 @@ impl State {
         self.random.between(*range.start(), *range.end())
     }
 
-    /// Ends the cut and the clog in one direction. After a cut, the bytes in flight are delayed by a random time, which
-    /// models TCP's retransmission.
+    /// Ends all faults in one direction. After a cut, the bytes in flight are delayed by a random time, which models
+    /// TCP's retransmission.
     pub(super) fn heal(&mut self, from: &str, to: &str) {
         let condition = self.condition(from, to);
         condition.clogged = false;

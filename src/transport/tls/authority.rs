@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! A node certificate has two URI names, `urn:bristlecone:node:<id>` and `urn:bristlecone:cluster:<digest>`. The
-//! cluster id is hashed to keep it private, because a dialler shows its certificate to whatever listens at a member's
-//! address. The CA itself does not expire.
+//! cluster id is hashed to keep it private, because a node that opens a connection shows its certificate to whatever
+//! listens at a member's address. The CA itself does not expire.
 
 use std::sync::Arc;
 

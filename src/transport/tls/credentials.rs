@@ -1,4 +1,7 @@
 //! A node's own credentials, and the rules by which it accepts its peers' certificates.
+//!
+//! Certificates come either from the cluster's built-in CA (`authority.rs`), or are *external*: supplied by the
+//! operator.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +27,8 @@ use super::{Side, token};
 /// A node's certificate, and whom it accepts.
 #[derive(Debug, Clone)]
 pub struct Credentials {
-    /// The node's certificate chain and key. Anonymous until the node has a CA.
+    /// The node's certificate chain and key. Until the node has a CA, it is a self-signed certificate that identifies
+    /// no node.
     pub certificate: Arc<CertifiedKey>,
     /// The trusted CAs. With the built-in CA, the first one has issued `certificate`.
     pub trusted: Vec<Trust>,
@@ -43,7 +47,7 @@ pub struct Credentials {
 pub struct Trust {
     /// The CA's certificate.
     pub certificate: CertificateDer<'static>,
-    /// Whether its certificates are accepted only for the nodes in [`Credentials::member_keys`].
+    /// Whether the certificates of this CA are accepted only for the nodes in [`Credentials::member_keys`].
     pub is_limited_to_members: bool,
 }
 
@@ -60,7 +64,8 @@ impl Credentials {
     /// sides of a connection. `now` is in seconds since the Unix epoch.
     ///
     /// # Errors
-    /// It would not. The message completes a sentence about the certificate.
+    /// A peer would reject the certificate. The message has no subject, so the caller must put the certificate's name
+    /// before it.
     pub fn check_own_certificate(&self, now: i64) -> anyhow::Result<()> {
         let name = self.required_name.as_deref().unwrap_or_default();
         for side in [Side::Dialler, Side::Acceptor] {
@@ -166,7 +171,8 @@ impl Credentials {
 
     pub(super) fn status(&self, now: i64) -> PeerTlsStatus {
         let (mut chain, authorities) = self.certificates();
-        // Other CAs do not affect this node's certificate. Of several versions of its own, one is enough.
+        // Report the expiry only of the CA that issued this node's certificate. If several versions of that CA are
+        // trusted, use the one that lasts longest, because one valid version is enough.
         let issuers = authorities
             .into_iter()
             .filter(|ca| chain.iter().any(|info| info.issuer == ca.subject));

@@ -1,5 +1,8 @@
 //! After the TLS handshake between two nodes, each side sends a *verdict*, which accepts or rejects the other side.
 //!
+//! The acceptor presents an *anonymous* certificate, which identifies no node, to a dialler that does not name the
+//! cluster's CA (`session.rs`).
+//!
 //! # Contract
 //! ```text
 //! byte 0   0 if the sender has no objection, or else the number of a `Failure`

@@ -4,7 +4,7 @@ use std::fmt;
 
 use rustls::CertificateError;
 
-/// Why a node does not accept its peer. The numbers are sent in verdicts, and must never be reused.
+/// Why a node does not accept its peer. The numbers are sent to the peer (`exchange.rs`), and must never be reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Failure {
     Plaintext = 1,
@@ -29,7 +29,7 @@ pub(crate) struct Rejection {
 }
 
 impl Failure {
-    /// Returns the failure that a verdict names. A number that this version does not know is a protocol error.
+    /// Returns the failure whose number a peer has sent. A number that this version does not know is a protocol error.
     pub(super) fn from_number(number: u8) -> Self {
         let sent = [
             Self::NoCredentials,

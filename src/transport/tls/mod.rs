@@ -43,7 +43,7 @@ use failure::{Failure, Rejection};
 use super::link::Context;
 use super::network::ByteStream;
 
-/// The first bytes that a dialler with TLS sends.
+/// The first bytes that a dialler with TLS sends: the type of a handshake record, and the major version.
 pub(super) const HANDSHAKE_RECORD: [u8; 2] = [22, 3];
 
 /// Time limit for TLS and the verdicts. It is separate from the limits on connecting and on the Hello, and longer,
@@ -161,7 +161,7 @@ async fn bounded(handshake: impl Future<Output = Result<Secured, TlsError>>) -> 
     match &secured {
         Err(TlsError::Rejected(rejection)) => count_failure(rejection.failure.label()),
         Err(TlsError::TimedOut) => count_failure("timeout"),
-        // A port scan, a TCP health check, or a peer that has gone away.
+        // An I/O error is not counted. It comes from a port scan, a TCP health check, or a peer that has gone away.
         Err(TlsError::Io(_)) | Ok(_) => {}
     }
     secured

@@ -1,5 +1,7 @@
 //! Records how the peer of a connection was authenticated: by certificate or by join token. The handshake checks the
 //! peer's claimed identity against this record, and the connection closes if the credential is no longer accepted.
+//!
+//! A certificate is from the cluster's built-in CA, or is *external*: supplied by the operator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +15,9 @@ use super::credentials::{Names, key_digest};
 use super::{Credentials, PeerTls, Side, count_failure};
 use crate::stream::ConnectionError;
 
-/// How long a connection that ends after a change of the credentials may take to deliver the notices that are already
-/// on their way. A CA rotation ends healthy connections, and a lost task delivery would stall its activity until it
-/// times out.
+/// How long a connection that ends after a change of the credentials may take to deliver the notices (messages without
+/// a response) that are already on their way. A CA rotation ends healthy connections, and a lost task delivery would
+/// stall its activity until it times out.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A peer's proof of identity. It holds no secrets.

@@ -1,5 +1,7 @@
 //! The TLS 1.3 handshake itself. It proves only that each side holds the key of the certificate that it presented;
 //! `exchange.rs` decides whether to accept that certificate.
+//!
+//! The *anonymous* certificate identifies no node, and is shown to a dialler that does not name the cluster's CA.
 
 use std::io;
 use std::sync::Arc;
@@ -41,7 +43,7 @@ pub(super) async fn connect(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(KeyPossession))
         .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&credentials.certificate))));
-    // A resumed session would present no certificates.
+    // Disable resumption, because a resumed session would present no certificates.
     config.resumption = Resumption::disabled();
     let name = credentials
         .server_names()
@@ -83,7 +85,8 @@ pub(super) async fn accept(
         &tls.other_handshakes
     };
     limiter.take(Instant::now()).map_err(|_| Failure::RateLimit)?;
-    // Two nodes with external certificates may trust each other although their bundles start with different CAs.
+    // Two nodes with external certificates may trust each other although their bundles start with different CAs. So a
+    // node with an external certificate always presents it.
     let is_identified = knows_ca || credentials.required_name.is_some();
     let certificate = if is_identified {
         &credentials.certificate
@@ -163,7 +166,7 @@ impl ServerCertVerifier for KeyPossession {
 }
 
 impl ClientCertVerifier for KeyPossession {
-    /// A missing certificate is rejected by the verdict, with a reason.
+    /// A missing certificate is rejected later, by `exchange.rs`, which tells the peer the reason.
     fn client_auth_mandatory(&self) -> bool {
         false
     }

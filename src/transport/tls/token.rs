@@ -1,4 +1,5 @@
-//! Join tokens, and the proof that a node knows one.
+//! Join tokens, and the proof that a node knows one. A *join token* is a shared secret with which nodes authenticate
+//! each other until they have certificates from the same CA. `exchange.rs` sends the proofs.
 //!
 //! # Contract
 //! ```text
@@ -28,7 +29,7 @@ use super::{Side, short_id};
 /// Most tokens that a node can hold.
 pub const TOKENS_MAX: usize = 64;
 
-/// A proof allows guessing offline, so a token must be long.
+/// Whoever sees a proof can test guesses of the token offline, so a token must be long.
 const CHARACTERS_MIN: usize = 32;
 const INITIAL_PREFIX: &str = "bcjoin-";
 const EXPIRING_PREFIX: &str = "bcjoinexp-";

@@ -1,4 +1,8 @@
-//! A batch: the records that are written with one call and made durable with one sync.
+//! A batch of the Raft log: the records, of any groups, that are written with one call and made durable with one sync.
+//! It is unrelated to a shard's batch of rows, which is the payload of a single entry.
+//!
+//! A *segment* is a part of the log that fills one file. GC copies the entries that are still needed out of old
+//! segments.
 //!
 //! # Contract
 //! A batch is a header followed by records (see [`super::record`]). These bytes, called its stream, are spread over
@@ -97,7 +101,8 @@ impl Batch {
         Location::new(self.segment, at, len)
     }
 
-    /// Fills in the header and sector checksums, and returns the hash chain including this batch.
+    /// Fills in the header and sector checksums, and returns the hash chain including this batch. `session` identifies
+    /// this opening of the log.
     pub(super) fn seal(&mut self, session: u32, hash_chain: u64) -> u64 {
         let mut header = Vec::with_capacity(HEADER_BYTES);
         header.extend_from_slice(&MAGIC.to_le_bytes());

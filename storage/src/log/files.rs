@@ -1,10 +1,12 @@
-//! Creation, reuse and deletion of segment files.
+//! Creation, reuse and deletion of segment files. A *segment* is a numbered part of the Raft log that fills one file. A
+//! *spare* is a file that is ready for the next segment. The log's writer takes spares, and its garbage collector
+//! (`gc.rs`) creates and deletes them.
 //!
 //! # Contract
 //! A file is never renamed once it has its final name, `<number>.seg`. Files are reused, so a file's first batch
 //! records which segment the file currently holds. A new file is zero-filled and synced before it gets its final name,
-//! so later writes never change file metadata. A reused file is not cleared: batch numbers distinguish its stale data
-//! from new data.
+//! so later writes never change file metadata. A reused file is not cleared: the numbers of the batches, which are the
+//! log's units of writing, distinguish its stale data from new data.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,9 @@
 //! Segment garbage collection: keeps a spare file ready, deletes surplus files and compacts sparse old segments.
 //! Also syncs the sync watermark, off the commit path.
 //!
+//! A *segment* is a part of the Raft log that fills one file, and a *batch* is one write to it. The *sync watermark*
+//! records the last synced batch in a separate file (`sync_watermark.rs`).
+//!
 //! # Contract
 //! GC empties the oldest segment by copying its live entries to the head of the log in chunks, so that an idle group
 //! cannot pin old segments indefinitely. An entry is read from its old location until the batch with the copy is
@@ -59,7 +62,8 @@ pub(super) fn run_once(shared: &Shared) -> Result<(), LogError> {
 
 /// Creates a spare segment file. A full disk is not an error until the segment is actually needed.
 fn prepare(shared: &Shared) -> Result<(), LogError> {
-    // The log can continue without a new file by alternating between two files, if it is purged in time.
+    // Create no spare if the disk is nearly full and two files exist. The log can continue by alternating between those
+    // two, if it is purged in time.
     if is_disk_short(shared) && shared.files.bytes() >= 2 * shared.options.segment_bytes {
         return Ok(());
     }
@@ -72,6 +76,7 @@ fn prepare(shared: &Shared) -> Result<(), LogError> {
     }
 }
 
+/// Returns whether the disk has room for fewer than four more segment files.
 fn is_disk_short(shared: &Shared) -> bool {
     shared.files.free_bytes() < 4 * shared.options.segment_bytes
 }

@@ -1,8 +1,12 @@
 //! The in-memory state of one Raft group: its metadata, the locations of its entries, and a cache of the newest ones.
 //!
+//! A *segment* is a part of the log that fills one file, and a *batch* is one write to it. An entry is *live* until it
+//! is purged or truncated. A *checkpoint* is the copy of a group's metadata with which each segment begins.
+//!
 //! # Contract
-//! Live operations and replay call the same methods, so a reopened log has the same state as before. Each removed
-//! entry is reported through the `on_removed` callback, which the caller uses to track live bytes per segment.
+//! The log's operations (`state.rs`) and its replay at startup (`replay.rs`) call the same methods, so a reopened log
+//! has the same state as before. Each removed entry is reported through the `on_removed` callback, which the caller
+//! uses to track live bytes per segment.
 
 use std::collections::VecDeque;
 

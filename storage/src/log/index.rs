@@ -1,5 +1,8 @@
 //! Maps the entry indexes of one group to their locations on disk, using eight bytes per entry.
 //!
+//! A *segment* is a part of the log that fills one file. GC *relocates* entries: it copies them from the oldest segment
+//! to the newest. *Replay* rebuilds the index when the log is opened.
+//!
 //! # Contract
 //! In this module, a *run* is a sequence of consecutive entries in the same segment. Runs are sorted by index and do
 //! not overlap. Gaps exist only during replay, because a relocated entry appears in the log after its successors.

@@ -2,6 +2,10 @@
 //! one stream, so that a single sync commits all pending operations (group commit). The `raft` crate uses it as the log
 //! storage of every group.
 //!
+//! The log is divided into numbered *segments* of one file each. A *batch* here is one write to a segment, and not a
+//! shard's batch of rows. A *commit marker* is the last log id that a group knows to be committed. An entry is *live*
+//! until it is purged or truncated, and a *spare* is a file that is ready for the next segment.
+//!
 //! # Contract
 //! - Operations take effect in memory immediately and in call order. They become durable in the same order, and an
 //!   operation is durable once its `done` callback receives `Ok`. Operations submitted during a sync join the next one.
@@ -216,6 +220,7 @@ impl Log {
                     recover::recover(&files, found, recorded.as_ref(), expect, options.bounded())?;
                 let watermark = SyncWatermark::store(&*vfs, path.clone(), &position, recorded.is_some());
                 let watermark = watermark.map_err(|error| LogError::opening(&path, &error))?;
+                // Segments are numbered from 1, so this is a new log.
                 if state.head == 0 {
                     // Preallocate the first segment so that the first append does not wait for it.
                     files.prepare(state.options.segment_bytes).map_err(open_error)?;
@@ -406,8 +411,8 @@ impl Log {
             .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Returns the time that the fastest of the last three batches took to write and sync. If even this time is long,
-    /// the disk is slow, and has not just paused once.
+    /// Returns the time that the fastest of the last three batches took to write and sync. A long time therefore shows
+    /// that the disk is consistently slow, and not that it paused once.
     pub fn usual_sync_time(&self) -> Duration {
         self.owner
             .shared

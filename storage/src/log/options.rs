@@ -1,4 +1,5 @@
-//! Size limits of the segment log.
+//! Size limits of the Raft log. A *segment* is a part of the log that fills one file, and a *batch* is one write to it.
+//! Each segment begins with a *checkpoint* of every group's metadata.
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -58,7 +59,8 @@ impl LogOptions {
         to_usize(self.segment_bytes / 4 / GROUP_BYTES)
     }
 
-    /// Returns the maximum entry length, chosen so that an entry and all checkpoints fit in one segment.
+    /// Returns the maximum entry length, which is five eighths of a segment. That leaves a quarter for the checkpoints
+    /// and an eighth for headers, so that an entry always fits in a new segment.
     pub(super) fn entry_bytes_max(&self) -> usize {
         to_usize(self.segment_bytes / 8 * 5)
     }

@@ -1,4 +1,5 @@
 //! Reads entries from the cache or from segment files. Disk reads verify every sector and record checksum.
+//! [`super::Log::read`] plans a read under the log's lock, and runs the plan after releasing the lock.
 
 use std::ops::Range;
 use std::path::Path;
@@ -57,6 +58,7 @@ pub(super) fn plan(
         return Ok(plan);
     };
 
+    // The segment of the last part of the plan. 0 means none, because segments are numbered from 1.
     let mut open = 0;
     let mut bytes = 0usize;
     for index in range.start.max(bounds.start)..range.end.min(bounds.end) {

@@ -24,7 +24,7 @@ impl LogReader {
     /// [`LogReader::lost_tail`]. Blocks on the disk.
     ///
     /// # Errors
-    /// - [`LogError::Corrupt`]: a live segment is corrupt or missing.
+    /// - [`LogError::Corrupt`]: a segment file that is still in use is corrupt or missing.
     /// - [`LogError::Open`]: a file could not be opened.
     pub fn open(vfs: &Arc<dyn Vfs>, dir: &Path) -> Result<Self, LogError> {
         let found = Files::find(Arc::clone(vfs), dir.to_owned(), Open::ReadOnly);

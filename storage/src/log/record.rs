@@ -1,4 +1,8 @@
-//! Log records and their encoding.
+//! The records of the Raft log, and their encoding. Each operation on the log appends a record (`state.rs`), and
+//! `replay.rs` reads the records back when the log is opened.
+//!
+//! A *segment* is a part of the log that fills one file, and is *live* until it is freed. A *batch* is one write to a
+//! segment. GC copies the remaining entries out of old segments.
 //!
 //! # Contract
 //! Each record is framed as follows (integers are little-endian):

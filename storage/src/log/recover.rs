@@ -1,5 +1,9 @@
 //! Recovery: finds the log's segments, replays them and prepares the files for further writes.
 //!
+//! [`super::Log::open`] calls it. A *segment* is a part of the log that fills one file, and is *live* until it is
+//! freed. A *spare* file holds no live segment. A *batch* is one write to a segment, and is *torn* if a crash
+//! interrupted that write. The *sync watermark* records the last synced batch in a separate file.
+//!
 //! # Contract
 //! - Every segment from the first live one to the last must exist. Each segment records where its predecessor ends.
 //!   [`super::scan`] determines where the last one ends.
@@ -184,7 +188,7 @@ fn check_watermark(
     }
 
     // After a power loss the watermark may lag behind the log. A truncated file may therefore have lost synced batches
-    // even if it still contains the recorded batch.
+    // even if it still contains the recorded batch, so check its length too.
     match claims.get(&watermark.segment).map(|claim| &claim.file) {
         Some(file) if file.bytes < watermark.segment_bytes => Err(file.corruption(
             file.bytes,
@@ -266,6 +270,7 @@ fn last_segment(claims: &mut Claims) -> Result<(Option<LastSegment>, Option<Clai
                 first_live.max(first_live_in(&found.stream).map_err(|what| scan.corruption(found.offset, what))?);
         }
         let has_torn_end = scan.ends_here()?;
+        // `batch` is still (0, 0) if the segment has no complete batch.
         if batch != (0, 0) {
             return Ok((
                 Some(LastSegment {

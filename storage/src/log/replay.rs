@@ -1,5 +1,8 @@
 //! Rebuilds the state of all groups by replaying segment records, oldest first.
 //!
+//! `recover.rs` calls it when the log is opened. A *segment* is a part of the log that fills one file. It begins with a
+//! *checkpoint* of each group's metadata, and consists of *batches*, which are single writes.
+//!
 //! # Contract
 //! Each record is validated against the state built so far: entries must be consecutive, each segment's checkpoints
 //! must match the state at the end of the previous segment, and no entry may be missing at the end. A log assembled
@@ -109,7 +112,10 @@ impl Replay {
             return Err("unexpected start record in the middle of a segment".to_owned());
         }
         if begin.format != FORMAT {
-            return Err(format!("this version does not support log format {}", begin.format));
+            return Err(format!(
+                "this version does not support log format {}: use a newer version",
+                begin.format
+            ));
         }
         if self.in_first {
             self.groups.clear();

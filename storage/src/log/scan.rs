@@ -1,5 +1,9 @@
 //! Reads a segment batch by batch and distinguishes a torn write from corruption.
 //!
+//! `recover.rs` uses it when the log is opened. A *segment* is a part of the log that fills one file, and a *batch* is
+//! one write to it. A batch is *torn* if a crash left only some of its sectors on disk. A *session* is one opening of
+//! the log, and each sector names the session that wrote it.
+//!
 //! # Contract
 //! Batch n + 1 is written only after batch n is synced, so only the last batch can be torn or unacknowledged. A tail
 //! that is lost entirely looks like the end of the log here; [`super::recover`] detects that case with the sync
@@ -43,7 +47,7 @@ pub(super) struct Scan {
 /// A complete batch.
 pub(super) struct ScannedBatch {
     pub(super) offset: usize,
-    /// The batch's stream, including the header.
+    /// The batch's header and records, without the headers of its sectors.
     pub(super) stream: Vec<u8>,
     /// Bytes that the batch occupies in the file.
     pub(super) extent: usize,

@@ -1,4 +1,5 @@
-//! Self-describing sectors, the unit in which the log is written.
+//! Self-describing sectors, the unit in which the Raft log is written. Each write to the log, called a *batch*, fills
+//! one or more sectors.
 //!
 //! # Contract
 //! A power loss leaves each sector either entirely old or entirely new. Every sector carries a checksum and a batch

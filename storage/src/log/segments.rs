@@ -1,5 +1,8 @@
 //! Tracks the segments in use: their files and how many live entries each contains.
 //!
+//! A *segment* is a part of the Raft log that fills one file. An entry is *live* until it is purged or truncated.
+//! `state.rs` keeps the counts, and `gc.rs` *compacts* the oldest segment by copying its live entries to the newest.
+//!
 //! # Contract
 //! Segments are numbered consecutively and freed oldest first. A segment can be freed once it has no live entries.
 //! Its group metadata is not needed either, because every later segment starts with a checkpoint of all groups.
@@ -96,7 +99,7 @@ impl Segments {
     }
 
     /// Returns whether the oldest segment should be compacted. That is the case when the total size of the segments in
-    /// use exceeds `2 * live bytes + 4 * segment size`, or one segment size while the disk is nearly full.
+    /// use exceeds `2 * live bytes + 4 * segment size`. While the disk is nearly full, the 4 becomes 1.
     pub(super) fn is_sparse(&self) -> bool {
         let newest = self.used.values().next_back().map_or(0, |segment| segment.bytes);
         let used: u64 = self.used.values().map(|segment| segment.bytes).sum();

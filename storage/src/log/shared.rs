@@ -1,4 +1,7 @@
 //! State and wake-up signals shared by the log's handles, its writer and segment GC.
+//!
+//! A *segment* is a part of the log that fills one file. A *batch* is the set of records that the writer stores with
+//! one write and one sync.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,9 @@
 //! The log's in-memory state: the groups and the batches that are waiting to be written.
 //!
+//! [`super::Log`] applies operations to it, and `writer.rs` takes the batches. A *batch* is the set of records that are
+//! stored with one write, and the *open* batch is the one that is being filled. A *segment* is a part of the log that
+//! fills one file. An entry is *live* until it is purged or truncated. The *tail* is the cache of recent entries.
+//!
 //! # Contract
 //! - Each operation appends its record and updates memory in one step under the log's lock. Records are therefore in
 //!   call order, and the in-memory state always equals the result of replaying them.
@@ -36,7 +40,8 @@ pub(super) struct State {
     pub(super) segments: Segments,
     /// Files of freed segments, each with the batch that must be synced before the file is reused.
     freeing: VecDeque<(u64, Arc<SegmentFile>)>,
-    /// The newest segment, its size, and the offset in it at which the next batch starts.
+    /// The number of the newest segment (0 if there is none yet), its size, and the offset in it at which the next
+    /// batch starts.
     pub(super) head: u64,
     pub(super) head_bytes: u64,
     pub(super) end: u64,

@@ -1,5 +1,8 @@
 //! The sync watermark: a small file next to the log's directory that records the last synced batch.
 //!
+//! `writer.rs` writes it, and `recover.rs` checks it when the log is opened. A *batch* is one write to the log, and a
+//! *segment* is a part of the log that fills one file. The *slots* of this file are unrelated to a shard's slots.
+//!
 //! # Contract
 //! From the segments alone, recovery cannot tell whether the last batches were lost or were never written. The
 //! watermark makes that possible:
@@ -128,7 +131,11 @@ pub(super) fn read(vfs: &dyn Vfs, path: &Path, how: Open, required: bool) -> Res
             what,
         })
     };
-    let unreadable = |error: io::Error| corrupt(format!("the sync watermark cannot be read: {error}"));
+    let unreadable = |error: io::Error| {
+        corrupt(format!(
+            "the record of how far the log was synced cannot be read: {error}"
+        ))
+    };
     let file = match vfs.open(path, how) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound && !required => return Ok(None),
@@ -140,14 +147,17 @@ pub(super) fn read(vfs: &dyn Vfs, path: &Path, how: Open, required: bool) -> Res
     let read = file.read_at(&mut bytes, 0).map_err(unreadable)?;
     bytes.truncate(read);
     if bytes.trim_ascii() == REBUILD {
-        tracing::warn!(path = %path.display(), "rebuilding the sync watermark; a lost log tail cannot be detected");
+        tracing::warn!(
+            path = %path.display(),
+            "rebuilding the record of how far the log was synced; entries lost from its end cannot be detected"
+        );
         return Ok(None);
     }
     let slots = bytes.chunks(PAGE).filter_map(Position::decode);
     let newest = slots.max_by_key(|position| position.batch);
     newest
         .map(Some)
-        .ok_or_else(|| corrupt("the sync watermark is corrupt".to_owned()))
+        .ok_or_else(|| corrupt("the record of how far the log was synced is corrupt".to_owned()))
 }
 
 /// The open watermark file. One thread writes it; another may sync it.

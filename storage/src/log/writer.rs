@@ -1,5 +1,8 @@
 //! Writes batches to disk, on a dedicated thread or, in single-threaded mode, as a task.
 //!
+//! A *batch* is the set of log records that are stored with one write. A *segment* is a part of the log that fills one
+//! file. The *sync watermark* records the last synced batch in a separate file.
+//!
 //! # Contract
 //! Batches are processed one at a time: write, sync, update the sync watermark (without syncing it), run the
 //! callbacks. The first error stops the log, and nothing is written after it. Both modes share the write and sync
@@ -101,7 +104,7 @@ impl Writer {
     fn close(&self) {
         let is_clean = matches!(self.shared.state.lock().phase, Phase::Closing);
         if is_clean && let Err(error) = flush_watermark(&self.shared) {
-            tracing::warn!(%error, "failed to sync the watermark while closing the log");
+            tracing::warn!(%error, "failed to record how far the log was synced while closing it");
         }
     }
 
@@ -159,6 +162,7 @@ impl Writer {
                 .map(|(_, file)| file.file.sync_delay())
                 .unwrap_or_default()
         };
+        // `Duration::MAX` simulates a hung disk, so wait until the simulation changes the delay.
         while delay() == std::time::Duration::MAX {
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }

@@ -1,4 +1,4 @@
-//! A batch of mutations. The same encoding is used to build, log, replicate and apply it.
+//! A batch of mutations of the state store's rows. The same encoding is used to build, log, replicate and apply it.
 //!
 //! # Contract
 //! The encoding is a plain sequence of operations with no header, so concatenating two batches yields a valid batch.
@@ -230,7 +230,7 @@ impl BatchBuilder {
     /// Removes the operations added since `savepoint`, along with any validation error that they caused.
     pub fn roll_back(&mut self, savepoint: Savepoint) {
         self.bytes.truncate(savepoint.bytes);
-        // The removed operations may have been huge.
+        // The removed operations may have been huge, so release their memory.
         self.bytes.shrink_to_fit();
         self.ops = savepoint.ops;
         self.error = savepoint.error;

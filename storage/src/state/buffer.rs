@@ -1,4 +1,5 @@
-//! The write buffer, which collects recent writes so that only their net effect reaches RocksDB.
+//! The write buffer, which collects recent writes so that only their net effect reaches RocksDB. `rocks/writer.rs`
+//! fills the buffer and *drains* it, which means writing its contents to RocksDB.
 //!
 //! Most rows of a short workflow are overwritten or deleted within milliseconds, and each insert into a memtable costs
 //! microseconds of cache misses. Appending to a buffer costs a copy. When the buffer is drained, the operations on each
@@ -11,9 +12,9 @@
 //!   created even if its amounts cancel out.
 //! - The result also obeys the rule of [`Op::SingleDelete`] if the batches do. A single delete cancels the put before
 //!   it, which by that rule is the key's only value. A single delete that precedes a put is kept, because the store
-//!   would otherwise hold two puts, and the next single delete would uncover the older one.
-//! - Range deletions are not buffered. A write that contains a range deletion waits for a drain, so they should be
-//!   rare.
+//!   would otherwise hold two puts, and the next single delete would uncover the older put.
+//! - Range deletions are not buffered. A write that contains a range deletion waits for a drain, so range deletions
+//!   should be rare.
 
 mod overlay;
 #[cfg(test)]
@@ -26,7 +27,8 @@ use super::keys::SLOTS;
 
 pub(super) use overlay::{Overlay, SharedBuffer};
 
-/// The bucket of all pseudo-slots. Each workflow slot has its own.
+/// The bucket of all pseudo-slots, which hold the rows of the metadata, the Raft groups and the node. Each workflow
+/// slot has its own bucket.
 const LAST_BUCKET: usize = SLOTS as usize;
 
 /// Operations in the order of their arrival, indexed by slot.
@@ -69,7 +71,8 @@ impl Buffer {
         batch.iter().all(|op| !matches!(op, Op::DeleteRange { .. }))
     }
 
-    /// Copies a batch that the buffer [accepts](Self::accepts). Sharing it could pin a much larger network buffer.
+    /// Copies a batch that the buffer [accepts](Self::accepts). Sharing its bytes instead could keep a much larger
+    /// network buffer in memory.
     pub fn append(&mut self, batch: &Batch) {
         debug_assert!(Self::accepts(batch));
         let mut rest = &batch.bytes()[..];

@@ -10,7 +10,7 @@ use super::store::{Direction, Read};
 
 /// Hashes all rows in `range`. The result does not depend on the store implementation.
 ///
-/// This reads every row, so pass a view and keep it off latency-sensitive paths.
+/// This reads every row, so pass a point-in-time view of the store, and keep this call off latency-sensitive paths.
 ///
 /// # Errors
 /// Fails if [`Read::scan`] fails.

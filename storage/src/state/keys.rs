@@ -1,5 +1,7 @@
 //! The registry of all tables and the byte layout of every key.
 //!
+//! A *pseudo-slot* is a slot number outside the range of the shards, for rows that belong to no shard.
+//!
 //! # Contract
 //! A key consists of the slot (`u16`, big-endian), the table tag (`u8`), and the fields that [`Key`] lists for that
 //! table, encoded as described in `keys/encoding.rs`. Encoded keys sort in the same order as `(slot, Key)`, which a
@@ -69,16 +71,17 @@ tagged! {
         0x23 => Outbox { namespace: Id<'a>, workflow: Text<'a>, sequence: u64 },
         /// Index of quarantined entities; the value is the reason, as text.
         0x24 => Quarantine { namespace: Id<'a>, workflow: Text<'a> },
-        /// A closed run that is due for archival, since `due` in Unix nanoseconds. The value is empty.
+        /// A closed run that became due for archival at `due`, in Unix nanoseconds. The value is empty.
         0x25 => ArchiveDue { namespace: Id<'a>, due: i64, run: Id<'a>, workflow: Text<'a> },
-        /// A pending outbound call, whose next attempt is `due` in Unix nanoseconds. The value is empty.
+        /// A pending outbound call, such as a Nexus request or a completion callback, whose next attempt is `due` in
+        /// Unix nanoseconds. The value is empty.
         0x26 => Call {
             namespace: Id<'a>, destination: Text<'a>, due: i64, run: Id<'a>, kind: u8, number: i64, workflow: Text<'a>,
         },
         /// The outcome that due completion callbacks deliver (`CallbackResult`).
         0x27 => CallbackResult { namespace: Id<'a>, workflow: Text<'a>, run: Id<'a>, number: i64 },
-        /// A running activity attempt that counts towards a concurrency limit (`Permit`), by scheduled event id.
-        /// The permit of a running workflow has the id 0.
+        /// A running activity attempt that counts towards a concurrency limit (`Permit`), by scheduled event id. A
+        /// running workflow that counts towards a workflow limit has a row with the event id 0.
         0x28 => Permit { namespace: Id<'a>, workflow: Text<'a>, run: Id<'a>, event: i64 },
         /// An entity that must be copied from a migration's source (`DirtyMarker`).
         0x29 => DirtyMarker { namespace: Id<'a>, workflow: Text<'a> },
@@ -90,7 +93,8 @@ tagged! {
             namespace: Id<'a>, attribute: Attribute<'a>, value: IndexValue<'a>,
             close: Reverse<i64>, start: Reverse<i64>, run: Id<'a>,
         },
-        /// A counter of runs by division, status and workflow type. `status` is an `enums.WorkflowExecutionStatus`.
+        /// A counter of runs by division, status and workflow type. `division` is the run's `TemporalNamespaceDivision`
+        /// search attribute. `status` is an `enums.WorkflowExecutionStatus`.
         0x32 => RunCount { namespace: Id<'a>, division: Option<Text<'a>>, status: u8, workflow_type: Text<'a> },
         /// A counter of what a namespace uses in this slot.
         0x33 => Usage { namespace: Id<'a>, row: UsageRow },
@@ -118,7 +122,7 @@ tagged! {
         0x68 => PeerCredentials,
         /// Backup settings and progress (`backup.State`).
         0x69 => Backup,
-        /// A stored chunk of the base that is being uploaded (`backup.Chunk`).
+        /// A stored chunk of the backup's full copy of the rows (its *base*) that is being uploaded (`backup.Chunk`).
         0x6A => BackupChunk { group: u64, number: u64 },
         /// A worker deployment (`Deployment`).
         0x6B => Deployment { namespace: Id<'a>, name: Text<'a> },
@@ -190,7 +194,8 @@ tagged! {
         0x18 => NexusOperation { event: i64 },
         /// A completion callback that waits for an update, or that has finished (`Callback`).
         0x19 => Callback { number: i64 },
-        /// Like `SignalRequest`, but read only on demand. The value is empty. Rows from this tag on are *cold*.
+        /// Like `SignalRequest`, but read only on demand. The value is empty. Rows from this tag on are *cold*: they
+        /// are not loaded with the run.
         0x80 => ColdSignalRequest { request: Text<'a> },
         /// A completed update (`Update`) that is read only on demand.
         0x81 => ColdUpdate { update: Text<'a> },
@@ -374,7 +379,7 @@ pub fn group_state(group: u64) -> Vec<u8> {
     .encode(GROUP_SLOT)
 }
 
-/// Returns the key of a group's extent on this node (`Extent`).
+/// Returns the key of the row with a group's range of slots on this node (`Extent`).
 pub fn group_extent(group: u64) -> Vec<u8> {
     Key::Group {
         group,

@@ -1,5 +1,8 @@
 //! An in-memory state store whose flushes, crashes and faults the simulation controls.
 //!
+//! A *view* reads the rows as of one moment. To *coalesce* writes is to reduce them to their net effect, as the write
+//! buffer does (`buffer.rs`).
+//!
 //! # Contract
 //! In addition to the contract of [`StateStore`]:
 //! - A write is not durable until it is flushed. [`ModelStore::flush_some`] flushes any prefix of the pending writes.
@@ -24,7 +27,7 @@ use super::error::{Error, Result};
 use super::range::KeyRange;
 use super::snapshot::{self, Sink, corrupt_file};
 use super::store::{
-    Cursor, Direction, Limit, EmptyRangeCheck, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
+    Cursor, Direction, EmptyRangeCheck, Limit, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
 };
 use crate::vfs::{Open, Vfs};
 

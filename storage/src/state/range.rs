@@ -1,4 +1,4 @@
-//! Half-open key ranges.
+//! Half-open ranges of the state store's keys, for scans, deletions and snapshots.
 
 use bytes::Bytes;
 
@@ -34,7 +34,7 @@ impl KeyRange {
         Self { start, end }
     }
 
-    /// Returns a range that contains every valid key.
+    /// Returns a range that contains every valid key. A key begins with a slot and a table's tag, and no tag is 0xFF.
     pub fn all() -> Self {
         Self {
             start: Bytes::from_static(&[0]),

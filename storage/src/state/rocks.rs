@@ -1,5 +1,8 @@
 //! The RocksDB implementation of the state store, on disk or in memory. No other module uses RocksDB directly.
 //!
+//! Writes collect in a *write buffer*, which is *drained* to RocksDB in the background. A *view* reads the rows as of
+//! one moment, and an *ingest* installs the files of a snapshot.
+//!
 //! # Contract
 //! The store uses one column family and no write-ahead log. A crash leaves a prefix of the writes, because:
 //! - the write buffer is drained in order, and each drain is one batch (`rocks/writer.rs`);
@@ -129,29 +132,34 @@ impl RocksStore {
     /// Fails with [`Error::Io`] if RocksDB or its background threads cannot be started.
     pub fn in_memory(options: RocksOptions) -> Result<Self> {
         let env = Env::mem_env().map_err(classify)?;
-        // The rocksdb crate creates the directory on disk even then, so it must be one that every system has already.
+        // The rocksdb crate creates the directory on disk even for an in-memory store, so name one that every system
+        // has already. No file is written there.
         Self::open_in(Path::new("/dev"), Mode::InMemory(env), options)
     }
 
     fn open_in(directory: &Path, mode: Mode, mut options: RocksOptions) -> Result<Self> {
         let disk_bytes = RealVfs.space(directory).ok().map(|space| space.total);
-        // Each compaction needs free space.
+        // Each compaction needs free space, so a small disk gets fewer background jobs. The minimum of 2 allows one
+        // flush and one compaction.
         let jobs_max = disk_bytes.and_then(|bytes| i32::try_from(2 + bytes / DISK_BYTES_PER_COMPACTION).ok());
         options.background_jobs = options.background_jobs.min(jobs_max.unwrap_or(i32::MAX));
         let cache = tuning::cache(options.cache_bytes);
         let is_on_disk = matches!(mode, Mode::ReadWrite { .. });
+        // RocksDB may flush by itself only if the disk has room for the memtables (`rocks/reclaim.rs`).
         let flushes = !is_on_disk || reclaim::free_bytes(directory) > options.memtable_bytes as u64;
         let mut tuned = tuning::tuned(&options, &cache, flushes).map_err(classify)?;
         match &mode {
             Mode::InMemory(env) => tuned.set_env(env),
-            // The reclaimer enables them if the disk has the space.
+            // Start without automatic compactions. The reclaimer enables them if the disk has the space.
             Mode::ReadWrite { .. } | Mode::ReadOnly => tuned.set_disable_auto_compactions(true),
         }
         if let Some(disk_bytes) = disk_bytes {
-            // Freeing a part of a blob file takes room for a copy of the rest.
+            // RocksDB keeps large values in blob files. Freeing a part of one takes room for a copy of the rest, so
+            // limit each file to 1% of the disk.
             tuned.set_blob_file_size((disk_bytes / 100).clamp(1 << 20, 64 << 20));
         }
-        // RocksDB would write a new store over one whose `CURRENT` it fails to see.
+        // Allow creation only if the store is known to be new. Otherwise RocksDB would write a new store over an
+        // existing one whose `CURRENT` file it fails to see.
         tuned.create_if_missing(matches!(mode, Mode::ReadWrite { is_new: true } | Mode::InMemory(_)));
         let families = [(FAMILY, tuned.clone())];
         let db = match mode {
@@ -364,7 +372,8 @@ impl StateStore for RocksStore {
             if self.check_running().is_err() || !has_one_owner(range) {
                 return false;
             }
-            // Capture the buffers before creating the iterator, so that a drain in between hides no write from both.
+            // Capture the buffers before creating the iterator, so that a write which is drained in between is seen by
+            // at least one of them.
             if undrained.get_or_insert_with(|| self.writer.undrained()).touches(range) {
                 return false;
             }
@@ -437,15 +446,16 @@ impl StateStore for RocksStore {
         ingested.map_err(|error| self.write_failed(error))
     }
 
-    /// An ingested file stays above every file whose bounds overlap it. Each level has a file that spans the gap of a
-    /// missing shard, so the whole snapshot would go into level 0, whose files are all compacted together.
+    /// Compacts `range` before a large snapshot is ingested. RocksDB places an ingested file above every file whose
+    /// bounds overlap it. Each level has a file that spans the gap of a missing shard, so without this compaction the
+    /// whole snapshot would go into level 0, whose files are all compacted together.
     fn prepare_ingest(&self, range: &KeyRange, bytes: u64) -> Result<()> {
         let usage = self.usage()?;
         let has_room = |directory: &PathBuf| reclaim::free_bytes(directory) > usage.unflushed + usage.compaction;
         if bytes < self.options.level_base_bytes() || !self.directory.as_ref().is_some_and(has_room) {
             return Ok(());
         }
-        // RocksDB does not compact a range without keys, but a tombstone counts as one.
+        // RocksDB does not compact a range without keys, but a tombstone counts as a key, so write one.
         if self.get(&range.start)?.is_none() {
             let mut tombstone = BatchBuilder::new();
             tombstone.delete(&range.start);
@@ -495,7 +505,7 @@ impl StateStore for RocksStore {
 
     fn compact(&self) -> Result<()> {
         self.check_running()?;
-        // The compaction flushes these rows, once the disk has the space.
+        // Draining is enough here, because the compaction flushes the drained rows once the disk has the space.
         self.drain().map(|()| self.reclaimer.request(KeyRange::all()))
     }
 
@@ -662,7 +672,7 @@ const FAMILY: &str = "default";
 const BULK_READ_BYTES: usize = 1 << 20;
 /// The deleted rows that a cursor's iterator may pass in one step. That costs about as much as a new iterator.
 const CURSOR_SKIPS_MAX: u64 = 64;
-/// The size of the disk that allows one more compaction at a time.
+/// One more compaction may run at a time for each multiple of this in the disk's size.
 const DISK_BYTES_PER_COMPACTION: u64 = 20 << 30;
 
 /// Limits an iterator to `range`. A forward scan of one run or entity uses the prefix bloom filters to skip files

@@ -1,5 +1,8 @@
 //! Splits rows into snapshot files. The RocksDB store and the simulated store share this code, and each supplies its
 //! own file format.
+//!
+//! To *ingest* a snapshot is to install its files in a store. A file's *span* is the range of keys that ingesting it
+//! replaces. A *view* reads a store's rows as of one moment.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -60,7 +63,8 @@ pub(super) fn export_part(
     let mut end = range.end.clone();
     let mut written = Ok(());
     view.scan_uncached(range, &mut |key, value| {
-        // A span is never empty, so every file makes progress.
+        // Never end a file at the first key of its range. Its span would be empty, and the export would make no
+        // progress.
         if sink.bytes() >= bytes && range.start != key {
             end = Bytes::copy_from_slice(key);
             return ControlFlow::Break(());
@@ -77,8 +81,8 @@ pub(super) fn export_part(
     Ok((file, KeyRange::new(end, range.end.clone())))
 }
 
-/// Validates the extra batch of an ingest and returns its rows sorted by key. Range deletions must come first,
-/// because within one file they do not cover its rows.
+/// Validates the extra batch of an ingest and returns its rows sorted by key. Range deletions must come first, because
+/// a range deletion in an ingested file does not delete the rows of that same file.
 pub(super) fn puts_in_order(extra: &Batch) -> Result<Vec<(&[u8], &[u8])>> {
     let mut puts = Vec::with_capacity(extra.len());
     for op in extra {

@@ -1,5 +1,8 @@
 //! The traits through which the rest of the node accesses the state store.
 //!
+//! A *poisoned* store has stopped after an error, and rejects all operations. A snapshot file's *span* is the range of
+//! keys that installing (*ingesting*) the file replaces.
+//!
 //! # Contract
 //! Calls may block on the disk and may come from any number of threads. Writes are totally ordered, and become both
 //! visible and durable in that order. A [`StateStore`] may crash at any time:
@@ -188,7 +191,7 @@ pub trait StateStore: Read + Sync + 'static {
     fn write(&self, batches: &[Batch]) -> Result<()>;
 
     /// Like [`StateStore::write`], but returns `false` without writing if the call might have to wait for a flush,
-    /// compaction or ingest. A store may always do so for batches with a range deletion.
+    /// compaction or ingest. A store may always return `false` for batches with a range deletion.
     ///
     /// # Errors
     /// As for [`StateStore::write`].
@@ -218,7 +221,8 @@ pub trait StateStore: Read + Sync + 'static {
     fn ingest(&self, files: &[SnapshotFile], extra: &Batch) -> Result<()>;
 
     /// Prepares for the ingest of `bytes` into `range`, so that they need not be rewritten in one compaction. Changes
-    /// no row and blocks no write, but may take as long as rewriting the rows in `range`. Nothing else may write those.
+    /// no row and blocks no write, but may take as long as rewriting the rows in `range`. Nothing else may write to
+    /// `range` meanwhile.
     ///
     /// # Errors
     /// As for [`StateStore::write`].
@@ -262,7 +266,7 @@ pub trait StateStore: Read + Sync + 'static {
 
     /// Like [`StateStore::verify`], but may succeed early once `is_wanted` returns `false`. A scrub can take hours.
     /// `is_wanted` is called at least for every row that is read from disk, and may block to slow the scrub down. The
-    /// next call begins near the row at which this one ended, also after a restart.
+    /// next call begins near the row at which this call ended, even after a restart.
     ///
     /// # Errors
     /// As for [`StateStore::verify`].
@@ -316,7 +320,7 @@ pub struct Activity {
     pub compacted_bytes: u64,
     /// Total lookups that found their block in the cache.
     pub cache_hits: u64,
-    /// Total lookups that did not.
+    /// Total lookups that did not find their block in the cache.
     pub cache_misses: u64,
     /// Total rows that reads looked up or passed, including deleted ones.
     pub read_rows: u64,
@@ -329,7 +333,7 @@ pub struct Activity {
 pub struct Usage {
     /// Size of the data files.
     pub disk: u64,
-    /// Free disk space without which the store does not compact.
+    /// The free disk space that the store needs for compactions. With less, it suspends them.
     pub compaction: u64,
     /// Memory used by unflushed writes, including memory that views have pinned.
     pub unflushed: u64,

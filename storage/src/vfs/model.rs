@@ -192,7 +192,7 @@ impl ModelVfs {
         self.disk.lock().faults.capacity = bytes;
     }
 
-    /// Lets other programs use all but `free` bytes of the disk, or none of it.
+    /// Simulates other programs that fill the disk until only `free` bytes are left. With `None`, they use no space.
     pub fn fill(&self, free: Option<u64>) {
         let disk = &mut *self.disk.lock();
         let unused = disk.faults.capacity.saturating_sub(disk.used());

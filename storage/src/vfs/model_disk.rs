@@ -178,6 +178,8 @@ impl Content {
     /// Makes a random part of the pending changes durable and discards the rest.
     fn persist_partially(&mut self, rng: &mut Rng) {
         let pending = std::mem::take(&mut self.pending);
+        // With equal probability: nothing survives, everything does, a prefix does whose last change is torn, or every
+        // change is torn.
         match rng.below(4) {
             0 => {}
             1 => pending.iter().for_each(|change| change.apply(&mut self.durable)),

@@ -117,7 +117,8 @@ impl Vfs for RealVfs {
         }
         // Sync even if the directory existed, because its creator may have crashed before syncing.
         match self.sync_dir(parent.unwrap_or(Path::new("."))) {
-            // The parent of a mount point may be unreadable, or on a read-only file system that has no fsync.
+            // The parent of a mount point may be unreadable, or on a read-only file system that has no fsync. Ignore
+            // that if the directory already existed.
             Err(error) if exists && matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem | InvalidInput) => {
                 Ok(())
             }
@@ -136,7 +137,8 @@ impl Vfs for RealVfs {
             .map_err(io::Error::from)
             .map_err(failed("get the free space of", dir))?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        // A disk without inodes is full too. Some file systems have no such limit, and report none at all.
+        // A disk without free inodes is full too, so once fewer than 4,096 are left, each counts as 1 MiB of free
+        // space. Some file systems have no limit on inodes, and report a total of 0.
         let by_inodes = if stat.f_files > 0 && stat.f_favail < 4_096 {
             stat.f_favail << 20
         } else {
@@ -163,7 +165,8 @@ impl Vfs for RealVfs {
     fn lock_read_only(&self, dir: &Path) -> io::Result<Option<Box<dyn DirLock>>> {
         let path = dir.join(LOCK_FILE);
         match open_regular(&read_only(), &path) {
-            // NFS grants an exclusive lock only to a writer. A shared lock also excludes a node.
+            // Take a shared lock, because NFS grants an exclusive lock only to a writer. A shared lock is enough to
+            // keep out a node, which asks for an exclusive one.
             Ok(file) => locked(file.try_lock_shared(), file, dir).map(Some),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(failed("open", &path)(error)),

@@ -1,4 +1,8 @@
 //! Appends audit records to a file on a thread of its own. Records that arrive together share a sync.
+//!
+//! `AuditLog` is the only caller. A *lane* is a class of records with its own limits: audited calls, sign-ins, and the
+//! denials of authenticated and of anonymous callers. An audited call has a first record, which is synced before the
+//! call proceeds, and a second record with its *outcome*.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -53,7 +57,8 @@ struct Line {
     lane: Lane,
     json: Vec<u8>,
     dropped_before: u64,
-    /// `None` for an outcome. The number of running calls bounds those.
+    /// The line's share of its lane's queue. `None` for an outcome, because the number of running calls already limits
+    /// the number of outcomes.
     _space: Option<OwnedSemaphorePermit>,
 }
 
@@ -123,7 +128,8 @@ impl AuditFile {
         }
     }
 
-    /// Appends the records that precede an effect, and waits until they are on disk.
+    /// Appends the records that must be stored before a call or a removal takes effect, and waits until they are on
+    /// disk. With `may_use_reserve`, they may use the last quarter of [`RESERVE_BYTES`].
     pub async fn append_synced(&self, records: &[Record], may_use_reserve: bool) -> Result<(), String> {
         let mut line = Line::new(Lane::Calls, records);
         let (synced, outcome) = oneshot::channel();
@@ -175,7 +181,8 @@ impl Line {
         }
     }
 
-    /// Returns the space that this takes in its queue. What exceeds the queue waits until that is empty.
+    /// Returns the space that this line takes in its queue. A line that is larger than the queue counts as the whole
+    /// queue, so it waits until the queue is empty.
     fn bytes(&self) -> u32 {
         u32::try_from(self.json.len().min(QUEUE_BYTES_MAX)).unwrap_or(u32::MAX)
     }
@@ -222,7 +229,7 @@ impl Writer {
             Ok(found) if found.is_file() => rotation::shift(&self.path)?,
             // A link, such as /dev/stdout, must stay in place.
             Ok(_) => return Ok(()),
-            // An earlier attempt could not create the new file.
+            // The path has no file: an earlier attempt moved the old file aside, but could not create the new one.
             Err(_) => {}
         }
         self.switch_file()
@@ -238,6 +245,7 @@ impl Writer {
     }
 
     fn write(&mut self, line: &Line, may_use_reserve: bool) -> io::Result<()> {
+        // If someone has deleted the file, nobody could read further records in it, so create it again.
         if self
             .file
             .metadata()
@@ -267,7 +275,7 @@ impl Writer {
             return;
         }
         let outcome = match self.file.sync_data() {
-            // This is a pipe or a device.
+            // A pipe or a device cannot be synced, so the write alone counts as success.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
             outcome => outcome.map_err(|error| error.to_string()),
         };
@@ -287,7 +295,8 @@ impl Writer {
     fn switch_file(&mut self) -> io::Result<()> {
         let new = open(&self.path)?;
         let old = std::mem::replace(&mut self.file, new);
-        // Pipes and devices support none of this.
+        // Sync the old file, and release its reserved space by truncating it to its length. Errors are ignored, because
+        // pipes and devices support neither.
         drop(old.sync_data().and_then(|()| old.set_len(old.metadata()?.len())));
         _ = platform::reserve(&self.file, self.file.metadata()?.len(), RESERVE_BYTES);
         Ok(())
@@ -296,7 +305,7 @@ impl Writer {
 
 fn open(path: &Path) -> io::Result<File> {
     let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
-    // A crash may have left a partial line, which would corrupt the next one.
+    // A crash may have left a partial line. End it with a newline, so that it does not corrupt the next line.
     let mut last = [b'\n'];
     if let Some(offset) = file.metadata()?.len().checked_sub(1)
         && File::open(path)
@@ -306,7 +315,8 @@ fn open(path: &Path) -> io::Result<File> {
     {
         file.write_all(b"\n")?;
     }
-    // A new file must survive a crash too. Its directory need not be readable.
+    // Sync the directory, so that a new file survives a crash too. Errors are ignored, because the directory need not
+    // be readable.
     drop(File::open(directory_of(path)).and_then(|dir| dir.sync_all()));
     Ok(file)
 }

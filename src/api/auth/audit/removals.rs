@@ -1,7 +1,9 @@
 //! Writes the audit records for the runs that this node's shards terminate or delete.
 //!
 //! `bristlecone_engine::shard::audit` finds these removals in a shard's batch, and the shard waits for their records
-//! before it proposes the batch.
+//! before it proposes the batch. Routine deletions, such as those by retention, are only counted, and a periodic
+//! *summary* record reports each count. After a write has failed, a *probe* record tests whether the log can be written
+//! again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,16 +22,18 @@ use super::{AuditLog, Event, Lane, Outcome, Record};
 
 /// The `service` of these records.
 const SERVICE: &str = "bristlecone.shard";
-/// The pause before each probe of a failing log, and before the first summary of a purge.
+/// The pause before each probe of a failing log, and between two rounds of summaries.
 const UPKEEP_DELAY: Duration = Duration::from_secs(1);
-/// The time between two summaries of one namespace and cause. Retention is always at work in every namespace.
+/// The time between two summaries of one namespace's deletions by retention. It is longer than for other causes,
+/// because retention deletes runs in every namespace all the time.
 const RETENTION_SUMMARY_INTERVAL: Duration = Duration::from_secs(3_600);
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The log's state for removals.
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// The error of a failed write, until a probe succeeds. So a broken log delays each shard only once.
+    /// The error of a failed write, until a probe succeeds. While it is set, removals fail without trying to write, so
+    /// a broken log delays each shard only once.
     failure: Mutex<Option<String>>,
     /// Wakes [`AuditLog::run_upkeep`] for a failure or a new count.
     has_work: Notify,

@@ -1,4 +1,5 @@
-//! Rotates the audit log by size: `audit.log` becomes `audit.log.1`, which becomes `audit.log.2`, and so on.
+//! Rotates the audit log by size: `audit.log` becomes `audit.log.1`, which becomes `audit.log.2`, and so on. The writer
+//! thread in `file.rs` calls this when the current file is full.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -6,11 +7,12 @@ use std::{fs, io};
 
 /// The number of files, including the current one. Each gets an equal part of the log's size.
 pub(super) const FILES: u64 = 8;
-/// Deleting younger records is reported, because someone may be flooding the log to remove their traces.
+/// Deleting records that are younger than this is reported, because someone may be flooding the log to remove their
+/// traces.
 const AGE_EXPECTED: Duration = Duration::from_secs(24 * 3_600);
 
-/// Moves the file at `path` aside. Deletes the oldest file only if all numbers are taken, so a retry after a failure
-/// or a crash deletes no further one.
+/// Renames the file at `path` to number 1, after moving the numbered files up. Deletes the oldest file only if all
+/// numbers are taken, so a retry after a failure or a crash does not delete a second file.
 ///
 /// # Errors
 /// A file cannot be renamed.

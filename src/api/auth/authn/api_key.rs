@@ -1,4 +1,4 @@
-//! The text of a built-in API key: `bck_`, a 64-bit id, `_` and a 256-bit secret, both in hexadecimal.
+//! The format of a built-in API key: `bck_`, a 64-bit id, `_` and a 256-bit secret, both in hexadecimal.
 //!
 //! The prefix lets secret scanners find leaked keys. The secret is random, so a fast hash protects it as well as a
 //! password hash would.

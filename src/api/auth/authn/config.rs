@@ -1,4 +1,5 @@
 //! Reads and validates the file that `--auth-config` names. `docs/examples/auth.toml` shows its syntax.
+//! `BuiltinClaimMapper` reads the file at startup, and again whenever it changes.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,6 @@
 //! Fetches an issuer's key set from a file, a URL, or the URL that OpenID Connect discovery names. Also finds
-//! the endpoints at which the console signs its users in.
+//! the endpoints at which the console signs its users in. `key_source.rs` calls it for the keys, and `sso.rs` for the
+//! endpoints.
 //!
 //! # Contract
 //! A fetch is limited in time and size. Neither a redirect nor a discovery document can lead to a file, or from https
@@ -60,7 +61,8 @@ pub(super) struct Provider {
     pub client: Client,
     pub authorization_endpoint: Url,
     pub token_endpoint: Url,
-    /// Otherwise a client's secret goes into the body of the request.
+    /// Whether a client may send its secret with HTTP basic authentication. Otherwise the secret goes into the body of
+    /// the request.
     pub accepts_basic_auth: bool,
 }
 
@@ -122,7 +124,8 @@ impl KeyLocation {
         })
     }
 
-    /// Returns the usable keys. A read that hangs keeps its thread, so each read takes a permit from `threads`.
+    /// Returns the usable keys. A file read that hangs keeps its thread even after the timeout, so each read takes a
+    /// permit from `threads`, which limits the number of threads that can hang.
     pub async fn fetch(&self, tasks: &Tasks, threads: &Arc<Semaphore>) -> anyhow::Result<Vec<PublicKey>> {
         let fetch = async {
             let permit = Arc::clone(threads).acquire_owned().await?;
@@ -171,7 +174,8 @@ impl KeyLocation {
         Ok(url)
     }
 
-    /// Builds an HTTP client. Reads root certificates, which blocks the calling thread.
+    /// Builds an HTTP client, which bypasses any proxy if `is_local`. Reads root certificates, which blocks the calling
+    /// thread.
     fn client(&self, is_local: bool) -> anyhow::Result<Client> {
         let mut roots = RootCertStore::empty();
         match &self.ca_file {
@@ -255,7 +259,7 @@ fn read_authorities(path: &Path) -> anyhow::Result<RootCertStore> {
     Files::read([path])?.pem(path).authorities(unix_now())
 }
 
-/// Rejects a URL with credentials, because URLs appear in the log.
+/// Parses a URL. Rejects a URL with credentials, because URLs appear in the log.
 pub(super) fn parse_url(text: &str) -> anyhow::Result<Url> {
     let url = Url::parse(text).context("it is not a URL")?;
     ensure!(

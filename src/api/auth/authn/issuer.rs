@@ -1,4 +1,5 @@
-//! One JWT issuer: finds the keys for its tokens, validates the tokens, and reads their permissions.
+//! One JWT issuer: finds the keys for its tokens, validates the tokens, and reads their permissions. `jwt.rs` has one
+//! `Issuer` for each `[[jwt]]` entry of the auth configuration.
 
 use std::sync::Arc;
 
@@ -126,7 +127,8 @@ impl Issuer {
                 Err(error) => return Err(invalid(explain(error.kind()))),
             }
         }
-        // Some providers replace a key without giving it a new id.
+        // No key fits the signature. Some providers replace a key without giving it a new id, so fetch the keys again
+        // for later calls.
         for source in &self.sources {
             source.request_refresh();
         }
@@ -157,7 +159,7 @@ impl Issuer {
         Ok(claims)
     }
 
-    /// Grants as much of a role as the issuer may.
+    /// Grants as much of a role as the issuer's `max-permissions` allows.
     fn grant(&self, claims: &mut Claims, namespace: &str, role: Roles) {
         let Some(caps) = &self.config.permissions_max else {
             return grant(claims, namespace, role);
@@ -190,7 +192,8 @@ impl Issuer {
         role_named(role).map(|role| (namespace, role))
     }
 
-    /// Refreshes all key sets, but returns as soon as `is_done`. Returns `false` if one could not be refreshed.
+    /// Refreshes all key sets, but returns `true` as soon as `is_done`. Otherwise returns `false` if a key set could
+    /// not be refreshed.
     async fn refresh(&self, is_done: impl Fn() -> bool + Copy) -> bool {
         let mut refreshes = FuturesUnordered::new();
         for source in &self.sources {

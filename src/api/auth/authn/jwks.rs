@@ -1,4 +1,4 @@
-//! Selects the keys of a JSON Web Key Set that can verify signatures.
+//! Selects the keys of a JSON Web Key Set that can verify signatures. `fetch.rs` passes it each key set that it reads.
 
 use anyhow::{anyhow, ensure};
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
@@ -36,7 +36,7 @@ pub(super) fn parse(document: &[u8]) -> anyhow::Result<Vec<PublicKey>> {
 }
 
 impl PublicKey {
-    /// Returns whether the header names this key, or names none.
+    /// Returns whether the token's header has this key's id, or has no key id.
     pub fn is_named_by(&self, header: &Header) -> bool {
         header.kid.is_none() || header.kid == self.jwk.common.key_id
     }
@@ -72,7 +72,7 @@ fn algorithms_for(parameters: &AlgorithmParameters, key: &DecodingKey) -> Vec<Al
         }
         AlgorithmParameters::EllipticCurve(point) if point.curve == EllipticCurve::P256 => vec![Algorithm::ES256],
         AlgorithmParameters::EllipticCurve(point) if point.curve == EllipticCurve::P384 => vec![Algorithm::ES384],
-        // The library panics on a key that is too short.
+        // Check the length here, because the library panics on a key that is too short.
         AlgorithmParameters::OctetKeyPair(pair)
             if pair.curve == EllipticCurve::Ed25519
                 && key

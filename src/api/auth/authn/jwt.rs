@@ -1,4 +1,4 @@
-//! Verifies JWTs from the configured issuers.
+//! Verifies JWTs from the configured issuers, for the built-in claim mapper.
 //!
 //! # Contract
 //! A verified token is cached until it expires or its issuer removes a key. A new configuration gets a new cache.
@@ -39,7 +39,8 @@ pub(super) struct JwtVerifier {
 impl JwtVerifier {
     /// Starts to fetch the issuers' keys in the background. `previous` is the verifier that this one replaces.
     pub fn start(configs: Vec<IssuerConfig>, previous: Option<&Self>, tasks: &Tasks) -> Self {
-        // The library has no default provider, and panics, if an embedding application enables a second one.
+        // Install a crypto provider explicitly. If an embedding application enables a second provider, the JWT library
+        // has no default, and panics.
         if !configs.is_empty() && CryptoProvider::try_get_default().is_none() {
             // This fails only if another thread has just installed one, which serves as well.
             rust_crypto::DEFAULT_PROVIDER.install_default().ok();
@@ -84,7 +85,8 @@ impl JwtVerifier {
         let key_generation = issuer.key_generation();
         let keys = issuer.keys_for(&header).await?;
         let permit = self.wait_for_thread().await?;
-        // A worker's pollers all present a new token at the same moment.
+        // A worker's pollers all present a new token at the same moment, so another call may have verified this token
+        // while this call waited.
         if let Some(claims) = self.cached(digest, now) {
             return Ok(claims);
         }

@@ -29,7 +29,7 @@ const READS_MAX: usize = 2;
 pub(super) struct KeySource {
     pub location: KeyLocation,
     current: RwLock<KeySet>,
-    /// The result of each round is whether the fetch succeeded.
+    /// Lets many calls wait for the same fetch. Its result is whether the fetch succeeded.
     fetches: SingleFlight<bool>,
     waiters: Semaphore,
 }

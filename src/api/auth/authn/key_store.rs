@@ -1,4 +1,4 @@
-//! Checks built-in API keys against this node's copy of the metadata.
+//! Checks built-in API keys against this node's copy of the metadata (its *view*), for the built-in claim mapper.
 //!
 //! # Contract
 //! The copy may lag behind the meta group. A key is accepted only if a read barrier has confirmed the copy recently,
@@ -7,7 +7,8 @@
 //! barrier by sending an unknown key, so a background task runs the barriers with a pause between them, and the number
 //! of waiting calls is limited.
 //!
-//! The one exception is a call that allows a stale key: while barriers fail, the copy alone decides.
+//! The one exception is a call that sets `Credentials::allows_stale_key`, such as a sign-in to the console. While
+//! barriers fail, such a call is accepted if the unconfirmed copy lists its key as active.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -49,11 +50,11 @@ pub(super) struct KeyStore {
     confirmed: RwLock<Option<Instant>>,
     /// Whether the last barrier failed.
     is_cut_off: AtomicBool,
-    /// The result of each round is whether the read barrier succeeded.
+    /// Lets many calls wait for the same read barrier. Its result is whether the barrier succeeded.
     barriers: SingleFlight<bool>,
     unknown_waiters: Semaphore,
     known_waiters: Semaphore,
-    /// The ids of keys whose use is not recorded yet.
+    /// The ids of keys whose latest use is not recorded in the metadata yet.
     used: Mutex<BTreeSet<String>>,
 }
 
@@ -84,8 +85,8 @@ impl KeyStore {
         }
     }
 
-    /// Returns the claims of the key with this text and digest. `staleness_max` is how long ago the metadata may have
-    /// been confirmed, unless `allows_stale` is set and it cannot be confirmed now.
+    /// Returns the claims of the key with this text and digest. A read barrier must have confirmed the metadata within
+    /// `staleness_max`. With `allows_stale`, unconfirmed metadata is enough if a barrier fails now.
     pub async fn claims(
         &self,
         text: &str,
@@ -124,7 +125,8 @@ impl KeyStore {
         look_up(&meta.view(), id, digest, now)?.ok_or_else(|| unknown(id))
     }
 
-    /// Notes that the key with this text was accepted.
+    /// Notes that the key with this text was accepted, so that a background task can record its last use in the
+    /// metadata.
     pub fn note_use(&self, text: &str, now: UnixNanos) {
         let Some((view, id)) = self.meta.get().map(Meta::view).zip(api_key::id_of(text)) else {
             return;

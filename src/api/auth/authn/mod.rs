@@ -1,4 +1,6 @@
-//! The built-in claim mapper, which accepts admin keys, API keys, JWTs and client certificates.
+//! The built-in claim mapper, which accepts admin keys, API keys, JWTs and client certificates. A *claim mapper* turns
+//! a call's credentials into *claims*: the caller's name and roles. `Guard` calls it for each call that is authorized
+//! or audited.
 //!
 //! # Contract
 //! If a call has an `authorization` header, that header alone decides: a client certificate neither adds roles to a

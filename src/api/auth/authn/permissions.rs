@@ -1,4 +1,5 @@
-//! Temporal's notation for permissions, `NAMESPACE:ROLE`.
+//! Converts between Temporal's notation for permissions, `NAMESPACE:ROLE`, and a caller's [`Claims`]. JWTs and the auth
+//! configuration use this notation.
 
 use bristlecone_engine::metadata::SYSTEM_NAMESPACE;
 

@@ -251,7 +251,12 @@ impl SsoClient {
             // The parser's error is dropped, because it could quote a token.
             serde_json::from_slice(&body).ok()
         };
-        parsed.with_context(|| format!("{} returned {status} and no token", provider.token_endpoint))
+        parsed.with_context(|| {
+            format!(
+                "the identity provider's token endpoint {} returned {status} without a valid token response",
+                provider.token_endpoint
+            )
+        })
     }
 
     /// Reads the secret for each exchange, so that its file needs no reloading.

@@ -1,8 +1,8 @@
-//! Remembers verified JWTs by their digest, so that a call normally needs no signature check.
+//! Remembers verified JWTs by their digest for `jwt.rs`, so that a call normally needs no signature check.
 //!
 //! # Contract
-//! Only valid tokens are stored, so invalid ones cannot evict anything. Entries live in two generations: when the
-//! newer one is full, the older one is dropped. An entry that is still in use moves to the newer one.
+//! Only valid tokens are stored, so invalid ones cannot evict anything. Entries live in two generations: when the newer
+//! generation is full, the older generation is dropped. An entry that is still in use moves to the newer generation.
 
 use std::collections::HashMap;
 use std::fmt::{self, Debug, Formatter};
@@ -27,7 +27,8 @@ pub(super) struct Verified {
     pub valid_until: i64,
     /// The position of the token's issuer in the configuration.
     pub issuer: usize,
-    /// The generation of the issuer's keys before the token was verified.
+    /// `Issuer::key_generation` before the token was verified. If it has grown since, the issuer has removed a key, and
+    /// the token must be verified again. It is unrelated to the generations of this cache.
     pub key_generation: u64,
 }
 

@@ -1,4 +1,5 @@
-//! `ArchiveStatus` returns the archival settings of namespaces, with the backlogs that the shards' leaders report.
+//! `ArchiveStatus` returns the archival settings of namespaces, with the backlogs that the shards' leaders report. A
+//! *backlog* is the closed runs that are waiting to be archived.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +47,8 @@ pub(crate) async fn archive_status(admin: &Admin, request: ArchiveStatusRequest)
             }
         }
     }
-    // A shard splits before the map shows it, and from then on its backlog no longer includes the child's.
+    // A shard splits before the shard map shows it, and its backlog then no longer includes the runs of the new shard
+    // (the child). So expect a report from each child too.
     let children = cluster.shards.iter().filter_map(|shard| shard.current_split.as_ref());
     let groups = cluster
         .shards

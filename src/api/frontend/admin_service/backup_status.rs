@@ -1,4 +1,4 @@
-//! `BackupStatus` returns the backup settings, their progress, and each member's report.
+//! `BackupStatus` returns the backup settings, the progress of the backups, and each member's report on them.
 
 use bristlecone_proto::admin::BackupStatusResponse;
 

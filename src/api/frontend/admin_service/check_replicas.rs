@@ -1,4 +1,5 @@
-//! `CheckReplicas` compares the rows of one group's replicas, for as many rows as fit into one call.
+//! `CheckReplicas` compares the rows of one Raft group's replicas, for as many rows as fit into one call. The client
+//! repeats the call, from the key at which the previous call stopped.
 
 use std::time::Duration;
 
@@ -30,7 +31,8 @@ pub(crate) async fn check_replicas(
                 .await_split(request.group_id, generation, deadline.min(Instant::now() + RETRY_TIME))
                 .await
             {
-                // The client's next call continues with the lower half.
+                // The shard has split during the comparison. Return the report so far. The client's next call continues
+                // with the lower half of the slots, which this group keeps.
                 break;
             }
             return Err(reply::failed_precondition(format!(
@@ -38,7 +40,15 @@ pub(crate) async fn check_replicas(
                 request.group_id
             )));
         }
-        step.map_err(|_| reply::plain(reply::code::UNAVAILABLE, "the replicas did not respond in time; retry"))??;
+        step.map_err(|_| {
+            reply::plain(
+                reply::code::UNAVAILABLE,
+                format!(
+                    "the replicas of group {} did not respond in time; retry",
+                    request.group_id
+                ),
+            )
+        })??;
     }
     Ok(comparison.into_report())
 }

@@ -1,4 +1,6 @@
-//! `CheckVisibility` verifies or rebuilds the visibility index, for as many slots as fit into one call.
+//! `CheckVisibility` verifies or rebuilds the visibility index, for as many slots as fit into one call. The client
+//! repeats the call with the position from the previous response: `next_slot` is the first slot that has not been
+//! begun, and `unfinished` has the keys at which earlier slots continue.
 
 use std::time::Duration;
 
@@ -24,6 +26,7 @@ pub(crate) async fn check_visibility(
         rebuild,
         unfinished,
     } = request;
+    // The position may be one past the last slot, if earlier slots are still unfinished.
     let first = Slot::try_from(slot)
         .ok()
         .filter(|slot| *slot < SLOTS + Slot::from(!unfinished.is_empty()));

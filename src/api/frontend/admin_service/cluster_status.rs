@@ -29,8 +29,8 @@ use tokio::time::Instant;
 
 use super::{Admin, Result, STATUS_TIMEOUT};
 
-/// How long a round serves periodic calls. With a whole second, a viewer that asks every second would get each result
-/// twice.
+/// How long periodic calls reuse the result of a round. With a whole second, a viewer that asks every second would get
+/// each result twice.
 const PERIODIC_AGE_MAX: Duration = Duration::from_millis(900);
 
 /// The state that the calls of `ClusterStatus` share.
@@ -38,7 +38,7 @@ const PERIODIC_AGE_MAX: Duration = Duration::from_millis(900);
 pub(super) struct StatusReports {
     ordinary: SingleFlight<Report>,
     periodic: SingleFlight<Report>,
-    /// Only periodic rounds update it.
+    /// The members' recent statistics, for the console's live charts. Only periodic rounds update it.
     history: Mutex<History>,
 }
 
@@ -80,7 +80,7 @@ pub(crate) async fn cluster_status(admin: &Admin, request: ClusterStatusRequest)
     Ok(status)
 }
 
-/// Asks all members for their status, and for their new samples if `history` is given.
+/// Asks all members for their status. With `history`, also fetches their new statistics samples and adds them to it.
 async fn collect(admin: &Admin, history: Option<&Mutex<History>>) -> Report {
     let asked = Instant::now();
     let time = admin.clock.wall();

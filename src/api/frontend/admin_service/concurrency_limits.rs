@@ -1,4 +1,5 @@
-//! The RPCs that change and show the concurrency limits of task queues, and the limits on running workflows.
+//! The RPCs that change and show the concurrency limits of task queues, and the limits on running workflows. A limit on
+//! running workflows applies to a workflow type, and is stored with the namespace's start queue.
 //!
 //! # Contract
 //! A change succeeds only after every shard has been fenced, which means that it has committed to use metadata that
@@ -131,6 +132,7 @@ pub(crate) async fn describe_concurrency_limit(
     } = request;
     check_keys(fairness_keys.iter())?;
     let queue = queue_key(frontend, &namespace, task_queue, workflow_type.as_deref())?;
+    // If the request names fairness keys, 0 asks for no further keys besides those.
     let keys_max = if fairness_keys.is_empty() { KEYS_DESCRIBED } else { 0 };
     let workflow_types = Vec::from_iter(workflow_type);
     let request = DescribeLimits {

@@ -29,7 +29,8 @@ async fn apply(admin: &Admin, change: ConfigurePlacement, deadline: Instant) -> 
     if change == ConfigurePlacement::default() {
         return Ok(view.cluster.clone());
     }
-    // The metadata leader rejects a factor for which there are too few nodes, with a better message.
+    // Check the disk space only if the factor rises and there are enough nodes for it. The metadata leader rejects a
+    // factor for which there are too few nodes, with a better message.
     let is_raised =
         |factor: &u32| (view.cluster.replication_factor + 1..=view.present_nodes().count() as u32).contains(factor);
     if let Some(factor) = change.replication_factor.filter(is_raised) {

@@ -62,7 +62,7 @@ pub(crate) async fn create_api_key(
 
 fn validate(request: &CreateApiKeyRequest) -> std::result::Result<(), String> {
     if !api_key::is_id(&request.id) || request.digest.len() != size_of::<api_key::Digest>() {
-        return Err("the id must be 16 hexadecimal digits, and the digest must be 32 bytes".to_string());
+        return Err("the key's id must be 16 hexadecimal digits, and its digest must be 32 bytes".to_string());
     }
     if request.name.is_empty() || request.name.len() > NAME_BYTES_MAX || request.name.contains(char::is_control) {
         return Err(format!(

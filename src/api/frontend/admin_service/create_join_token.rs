@@ -1,4 +1,6 @@
-//! `CreateJoinToken` creates a token with which nodes can join until it expires.
+//! `CreateJoinToken` creates a secret token with which new nodes can join the cluster until the token expires. The
+//! token is derived from a secret of the cluster's certificate authority (CA) and a nonce. The metadata stores the
+//! nonce, but not the token's key.
 
 use bristlecone_base::tls::unix_now;
 use bristlecone_proto::admin::{CreateJoinTokenRequest, CreateJoinTokenResponse, JoinTokenInfo};

@@ -1,4 +1,5 @@
-//! `DescribeCa` returns the CAs that each member trusts, and the progress of the latest CA rotation.
+//! `DescribeCa` returns the certificate authorities (CAs) that each member trusts for TLS between nodes, and the
+//! progress of the latest rotation, which replaces the built-in CA.
 
 use bristlecone_engine::metadata::peer_credentials::latest_rotation;
 use bristlecone_proto::admin::DescribeCaResponse;

@@ -1,4 +1,4 @@
-//! `DescribeUsage`: what namespaces use, and their quotas.
+//! `DescribeUsage` returns the stored bytes and the open workflows of namespaces, each with its quota.
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ pub(crate) async fn describe_usage(
     let view = admin.meta.view();
     let describe = |namespace: &Arc<NamespaceEntry>| {
         let (used, quotas) = admin.control.quotas().describe(namespace);
+        // `usize::MAX` means that there is no quota.
         let limit = |max: usize| (max != usize::MAX).then_some(max as u64);
         NamespaceUsage {
             namespace: namespace.record.name.clone(),

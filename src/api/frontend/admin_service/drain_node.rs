@@ -28,13 +28,16 @@ pub(crate) async fn drain_node(
         }
     }
     loop {
-        // Count the transfers to the node first. One that ends meanwhile then shows in the node's own status.
+        // Count the leadership transfers to the node before reading its own status. A transfer that ends between the
+        // two reads then shows in that status, so none is missed.
         let reports = admin.control.reports(STATUS_TIMEOUT).await;
         let incoming = reports.transfers_to(node_id);
-        // A node that does not respond may only be busy, so go by what this node's replicas know of their leaders.
+        // A node that does not respond may only be busy, and still lead. In that case, use the leaders that this node's
+        // own replicas know of.
         let status = admin.control.status_of(node_id, STATUS_TIMEOUT).await;
         let replicas = status.unwrap_or_else(|| admin.control.local_status()).groups;
-        // A leader that has lost its quorum, or whose disk hangs, is wrong about what it leads.
+        // A leader that has lost its quorum, or whose disk hangs, may still report that it leads. `leader_after`
+        // corrects its report with those of the other replicas.
         let leads = |own: &&GroupStatus| reports.leader_after(own) == node_id;
         let left = replicas.iter().filter(leads).count().max(incoming);
         if left == 0 || Instant::now() + POLL_INTERVAL >= deadline {

@@ -1,6 +1,6 @@
 //! `ExportNamespace` starts moving a namespace to Temporal: it prepares the namespace there, and records the export.
 //! The job on the metadata leader does the rest. A repeated call replaces the credentials for Temporal. That also works
-//! after the export has finished, when the credentials are used to forward calls.
+//! after the export has finished, when this cluster uses the credentials to forward the namespace's calls to Temporal.
 
 use bristlecone_migrate::export;
 use bristlecone_migrate::temporal::Client;
@@ -52,6 +52,7 @@ pub(crate) async fn export_namespace(
         .dial(&endpoint)
         .map_err(|error| reply::invalid_argument(error.message()))?;
 
+    // The existing migration, if this request repeats it: same address, and same namespace in Temporal.
     let repeated = if request.dry_run {
         None
     } else {
@@ -111,6 +112,7 @@ pub(crate) async fn export_namespace(
         remote_namespace_id,
         ..Migration::default()
     };
+    // The 0 is the migration's attempt, which only the job's own changes need.
     Ok(status(
         &admin
             .meta

@@ -1,4 +1,5 @@
-//! `FinalizeUpgrade` raises the cluster's feature level, after which no member can be rolled back.
+//! `FinalizeUpgrade` raises the cluster's *feature level*, the number that determines which data formats the cluster
+//! uses. After that, no member can be rolled back to its earlier version.
 //!
 //! # Contract
 //! It asks the members for their levels, locks their data directories against older versions, and then commits the
@@ -81,7 +82,7 @@ async fn request_lock(admin: &Admin, node_id: u64, level: u32, deadline: Instant
     {
         Ok(Some(response::Kind::Done(_))) => Ok(()),
         Ok(Some(response::Kind::Failed(rejection))) => Err(rejection),
-        Ok(_) => Err(unavailable("it sent an unexpected response")),
+        Ok(_) => Err(unavailable("the node sent an unexpected response")),
         Err(error) => Err(peer_failure(&error)),
     }
 }

@@ -1,4 +1,5 @@
-//! `HoldCluster` stops a running cluster's workflows until `ResumeCluster`.
+//! `HoldCluster` stops a running cluster's workflows until `ResumeCluster`. The call commits the hold, and then
+//! fences the shards.
 
 use bristlecone_proto::Required;
 use bristlecone_proto::admin::{HoldClusterRequest, HoldClusterResponse};
@@ -26,7 +27,8 @@ pub(crate) async fn hold_cluster(
         .cluster
         .required("MetaReply.cluster")?;
     if !planted!(HoldNotFenced) {
-        // The fence belongs to no namespace, so it waits behind no namespace's requests.
+        // The id only says whose memory the fence's requests use. Pass the cluster's id, so that the fence does not
+        // wait behind any namespace's requests.
         admin
             .namespace_data
             .fence_shards(&cluster.cluster_id, deadline)
@@ -41,7 +43,8 @@ pub(crate) async fn hold_cluster(
             })?;
     }
     if let Some(hold) = cluster.hold.filter(|hold| hold.is_read_only) {
-        // Every restore point from here on has all acknowledged writes, and says so.
+        // Record that every shard now enforces the read-only hold. Every later restore point contains all acknowledged
+        // writes, and this flag lets the point say so.
         admin
             .meta
             .call(

@@ -20,7 +20,7 @@ pub(crate) async fn leave_node(
     deadline: Instant,
 ) -> Result<LeaveNodeResponse> {
     let node_id = request.node_id;
-    // The response to an earlier attempt may have been lost.
+    // Succeed if the node is already removed, because the response to an earlier attempt may have been lost.
     if admin
         .meta
         .view()
@@ -44,7 +44,8 @@ pub(crate) async fn leave_node(
             }
         }
         admin.check_space(Proposal::Without(node_id)).await?;
-        // The metadata leader checks again, because several nodes may be asked to leave at the same time.
+        // The metadata leader checks the replication factor again, because several nodes may be asked to leave at the
+        // same time.
         let change = SetMemberState {
             node_id,
             state: State::Leaving.into(),
@@ -63,6 +64,7 @@ pub(crate) async fn leave_node(
             )));
         }
         let mut left = replicas_on(admin, node_id).await;
+        // This step does not remove the node. Report at least 1, because 0 means that the node has been removed.
         if request.step() == Step::Begin {
             return Ok(LeaveNodeResponse {
                 replicas_left: left.max(1),

@@ -1,4 +1,6 @@
-//! `ListBlockedWork` returns a namespace's quarantined entities and open circuit breakers.
+//! `ListBlockedWork` returns a namespace's quarantined entities and open circuit breakers. A quarantined entity is one
+//! whose data cannot be processed, so that all work on it has stopped. An open circuit breaker pauses the outbound
+//! calls to a destination that keeps failing.
 
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::admin::list_blocked_work_response::Quarantined;

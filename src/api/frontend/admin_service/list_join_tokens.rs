@@ -19,6 +19,7 @@ pub(crate) async fn list_join_tokens(admin: &Admin) -> Result<ListJoinTokensResp
     }
     let view = admin.meta.view();
     initial.retain(|id, _| !view.peer_credentials.revoked_token_ids.contains(id));
+    // An initial token never expires, which `expires: 0` expresses.
     let mut tokens: Vec<_> = initial
         .into_iter()
         .map(|(id, node_ids)| JoinTokenInfo {

@@ -12,7 +12,8 @@ use super::{Admin, Frontend};
 
 const PAGE_SIZE_DEFAULT: u32 = 100;
 const PAGE_SIZE_MAX: u32 = 1_000;
-/// Room for the longest name of a task queue. A request is copied for every shard.
+/// The longest name prefix or page token. It leaves room for the longest name of a task queue, and is limited because
+/// the request is copied for every shard.
 const SELECTION_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) async fn list_task_queues(
@@ -33,7 +34,8 @@ pub(crate) async fn list_task_queues(
         )));
     }
     let namespace_id = frontend.namespace(&namespace)?.record.id.clone();
-    // A token is the next page's selection. It needs no seal, because only its position is used.
+    // A page token is the encoded `QueueSelection` of the next page. It needs no signature, because only its position
+    // is used, and its other fields are replaced below.
     let is_first = next_page_token.is_empty();
     let next = QueueSelection::decode(next_page_token)
         .ok()

@@ -16,7 +16,8 @@ use tokio::time::Instant;
 
 use super::{Admin, Result};
 
-/// The default and the largest value of each duration of a cutover, in seconds. SDKs give a call ten seconds.
+/// The default and the largest value of each duration of a cutover, in seconds. The default pause is shorter than the
+/// ten seconds that SDKs give a call.
 const PAUSE_SECONDS: (u64, u64) = (5, 300);
 const QUIET_SECONDS: (u64, u64) = (30, 86_400);
 const WATCH_SECONDS: (u64, u64) = (600, 30 * 86_400);
@@ -97,6 +98,7 @@ async fn change(admin: &Admin, name: &str, kind: Kind, deadline: Instant) -> Res
     admin.meta.catch_up().await?;
     let id = admin.meta.view().namespace(name).map(|entry| entry.record.id.clone());
     let id = id.ok_or_else(|| reply::not_found(format!("namespace {name} has no migration")))?;
+    // The 0 is the migration's attempt, which only the job's own changes need.
     Ok(status(&admin.meta.change_migration(&id, 0, kind, deadline).await?))
 }
 

@@ -1,9 +1,10 @@
 //! Handlers for the admin service, which `bristlecone cluster` calls on the API port of any node.
 //!
 //! # Contract
-//! Each RPC has its own file. A slow operation (drain, leave) records the desired state of the member in the metadata,
-//! and every node's reconciler acts on that state. The call then waits for the result, at most until the caller's
-//! deadline. The response reports the remaining work, and repeating the call resumes the wait.
+//! Each RPC, or small group of related RPCs, has its own file. A slow operation (drain, leave) records the desired
+//! state of the member in the metadata. Every node's *reconciler*, which makes the node's replicas and leaderships
+//! match the metadata, then acts on that state. The call waits for the result, at most until the caller's deadline. The
+//! response reports the remaining work, and repeating the call resumes the wait.
 
 mod archive_status;
 mod backup_status;
@@ -139,7 +140,7 @@ pub(crate) use who_am_i::who_am_i;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between progress checks while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a change is repeated while it meets elections or concurrent changes.
+/// How long a metadata change is retried while it fails because of elections or concurrent changes.
 const RETRY_TIME: Duration = Duration::from_secs(10);
 const RETRY: RetryPolicy =
     RetryPolicy::constant("admin_change", Duration::from_millis(100)).with_time_limit(RETRY_TIME);
@@ -164,7 +165,8 @@ pub struct Admin {
     reports: Arc<cluster_status::StatusReports>,
 }
 
-/// The arguments that a handler can take after the [`Admin`]. Its row in the table names the fields.
+/// The arguments that a handler can take after the [`Admin`]. The handler's row in `rpcs/table/admin.rs` names the
+/// fields that it takes.
 pub(super) struct Arguments<'a, Q> {
     /// Resolves the namespace of a tenant's call.
     pub frontend: &'a Frontend,
@@ -219,7 +221,8 @@ impl Admin {
         }
     }
 
-    /// A node that has just joined has no metadata yet, and would report a cluster without members or backups.
+    /// Waits until this node has received the metadata for the first time. A node that has just joined has none yet,
+    /// and would report a cluster without members or backups.
     async fn await_first_metadata(&self) -> Result<()> {
         if !self.meta.view().is_initialized() {
             self.meta.catch_up().await?;
@@ -276,7 +279,8 @@ impl Admin {
             ..SetMemberState::default()
         };
         let attempt = || async {
-            // A node that has removed itself gets no more responses.
+            // A node that has removed itself gets no more responses from the meta group, so check whether an earlier
+            // attempt has succeeded.
             if self.meta.view().state_of(node_id) == State::Removed {
                 return Ok(());
             }
@@ -299,13 +303,15 @@ impl Admin {
         RETRY.begin().until(deadline).run(attempt, is_retryable).await
     }
 
-    /// Waits until this node's map has the split of a shard's `generation`. Returns false if `deadline` comes first.
+    /// Waits until this node's shard map shows that the shard has split after `generation`, a number that rises with
+    /// each change of the shard's slots. Returns false if `deadline` comes first.
     async fn await_split(&self, group_id: u64, generation: u64, deadline: Instant) -> bool {
         let mut views = self.meta.watch();
         let published = views.wait_for(|view| view.shard(group_id).is_some_and(|shard| shard.generation > generation));
         timeout_at(deadline, published).await.is_ok_and(|view| view.is_ok())
     }
 
+    /// Shuts a node down gracefully before it is removed.
     async fn retire(&self, node_id: u64, deadline: Instant) {
         if node_id == self.control.node().node_id {
             // The shutdown waits for this call to finish, so this call can only wait for part of the shutdown.
@@ -350,7 +356,7 @@ impl Admin {
             return Ok(());
         }
         Err(reply::failed_precondition(format!(
-            "node {node_id} is the last active member of the cluster"
+            "node {node_id} is the last active member of the cluster; add another node first"
         )))
     }
 }

@@ -27,7 +27,7 @@ async fn begin(admin: &Admin, request: MoveShardRequest, deadline: Instant) -> R
         target,
     } = request;
     admin.meta.catch_up().await?;
-    // The quorum may have been lost since the first attempt.
+    // Check again on each retry, because the quorum may have been lost since the first attempt.
     admin.meta.lost_quorums().check(group_id)?;
     let view = admin.meta.view();
     let observed = admin.control.reports(STATUS_TIMEOUT * 2).await.observe(&view);

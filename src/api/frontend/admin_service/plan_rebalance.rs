@@ -1,4 +1,5 @@
-//! `PlanRebalance` is the dry run of automatic placement. Like `ClusterStatus`, it needs no quorum.
+//! `PlanRebalance` returns what automatic placement would do next, without doing it. Like `ClusterStatus`, it needs no
+//! quorum.
 
 use bristlecone_engine::metadata::placement;
 use bristlecone_proto::admin::PlanRebalanceResponse;

@@ -1,4 +1,5 @@
-//! `PreviewBatch` finds the executions that a batch job would act on, and returns a plan that binds the job to them.
+//! `PreviewBatch` finds the executions that a batch job (one of Temporal's batch operations) would act on. It returns a
+//! *plan*, which the client passes to `StartBatchOperation` to restrict the job to those executions.
 //!
 //! # Contract
 //! The preview finds runs with the same filter and scan that a job uses. If there are few enough, the plan identifies
@@ -21,7 +22,8 @@ use super::super::batch::progress::Target;
 use super::super::{Result, batch, errors};
 use super::{Admin, Frontend};
 
-/// A condition that every execution satisfies, and that the counters can count. A job rejects an empty one.
+/// A condition that every execution satisfies, and whose matches visibility can count from its counters, without a
+/// scan. It replaces an empty condition, which a job rejects.
 const EVERYTHING: &str = "ExecutionStatus IS NOT NULL";
 const SAMPLE_RUNS: usize = 10;
 const PAGE_RUNS: u32 = 250;
@@ -166,7 +168,7 @@ fn query_of_job(request: &PreviewBatchRequest) -> std::result::Result<String, Fi
         EVERYTHING
     };
     Ok(match request.operation() {
-        // A change to an activity would let it run although its workflow is paused.
+        // Leave out paused workflows, because a change to an activity would let it run although its workflow is paused.
         T::UnpauseActivity | T::ResetActivity | T::UpdateActivityOptions => {
             format!("({condition}) AND ExecutionStatus = 'Running'")
         }

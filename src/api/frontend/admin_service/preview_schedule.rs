@@ -11,6 +11,7 @@ pub(crate) async fn preview_schedule(
     frontend: &Frontend,
     request: PreviewScheduleRequest,
 ) -> Result<PreviewScheduleResponse> {
+    // Check that the namespace is usable, and admit the call to it.
     frontend.namespace(&request.namespace)?;
     let (times, is_incomplete) = schedule::preview(request.spec, frontend.query_time(&[]))?;
     Ok(PreviewScheduleResponse {

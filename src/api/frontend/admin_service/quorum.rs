@@ -15,7 +15,7 @@ use bristlecone_proto::raft::GroupStatus;
 
 use super::Admin;
 
-/// How long a node may take to report its groups. A busy node that misses it counts as down.
+/// How long a node may take to report its groups. A busy node that takes longer counts as down.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The replicas that the members report, and their placement according to the shard map.

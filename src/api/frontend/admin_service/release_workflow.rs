@@ -1,4 +1,5 @@
-//! `ReleaseWorkflow` resumes a workflow that was quarantined because its steps kept failing.
+//! `ReleaseWorkflow` resumes a workflow that was *quarantined*: all work on it was stopped because its steps kept
+//! failing.
 
 use bristlecone_proto::admin::{ReleaseWorkflowRequest, ReleaseWorkflowResponse};
 use bristlecone_proto::entity::Release;

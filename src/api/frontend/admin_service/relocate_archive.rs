@@ -79,7 +79,8 @@ fn relocate(namespace: &Namespace, from: &BlobUri, to: &BlobUri) -> Result<(Name
     Ok((namespace, uris))
 }
 
-/// Checks that each new URI has objects of one of its namespaces. The others may never have archived a run.
+/// Checks that each new URI has objects of at least one namespace that uses it. One is enough, because the other
+/// namespaces may never have archived a run.
 async fn require_copies(admin: &Admin, changes: &[(Namespace, Vec<BlobUri>)]) -> Result<()> {
     let mut has_copy = BTreeMap::new();
     for (namespace, uris) in changes {

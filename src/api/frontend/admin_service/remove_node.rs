@@ -1,4 +1,5 @@
-//! `RemoveNode` removes a dead node from the cluster. Its id is never reused.
+//! `RemoveNode` removes a dead node from the cluster. Its id is never reused. Unlike `LeaveNode`, it does not move the
+//! node's replicas first.
 
 use bristlecone_diagnostics::cluster_status::REMOVABLE_AFTER;
 use bristlecone_engine::metadata::placement::Proposal;
@@ -18,7 +19,7 @@ enum Grounds {
     Lost,
     /// An operator has passed `--force`.
     Forced,
-    /// It is back with an empty disk.
+    /// A node with an empty disk is about to take its place.
     Replaced,
 }
 
@@ -48,9 +49,11 @@ async fn remove(
     accept_data_loss: bool,
     deadline: Instant,
 ) -> Result<()> {
+    // Fail if the node is unknown or already removed.
     admin.member_state(node_id)?;
     admin.require_other_active_member(node_id)?;
-    // A removal is a metadata change, so it cannot restore a quorum that is already lost.
+    // A removal is itself a metadata change, so it cannot restore the meta group's quorum. Fail now if that quorum is
+    // lost.
     admin.meta.lost_quorums().check(META_GROUP)?;
     let replicas = ReplicaReports::collect(admin).await;
     if grounds != Grounds::Forced && replicas.responds(node_id) {
@@ -80,6 +83,7 @@ async fn remove(
     Ok(())
 }
 
+/// Fails unless the other nodes have heard nothing from this node for long enough to treat it as lost.
 pub(super) fn check_silence(node_id: u64, replicas: &ReplicaReports) -> Result<()> {
     let silence = replicas.silence(node_id).as_secs();
     let needed = REMOVABLE_AFTER.as_secs();

@@ -1,5 +1,9 @@
-//! The calls with which `bristlecone workflow restore` writes namespaces, runs and schedules. The command reads them
-//! itself, so the cluster needs neither access to the backup nor its key.
+//! The calls with which `bristlecone workflow restore` writes namespaces, runs and schedules. The command reads the
+//! backup itself, so the cluster needs neither access to the backup nor its key.
+//!
+//! A recreated namespace is held until the command finishes the restore. That state is stored as a phase of a
+//! migration, and so is changed through `change_migration`. Its argument 0 is the attempt, which only a migration job's
+//! own changes need.
 
 use bristlecone_engine::metadata::migration::copy_settings;
 use bristlecone_proto::EntityKind;
@@ -42,7 +46,8 @@ pub(crate) async fn recreate_namespace(
         (None, Some(settings)) if !request.finish => {
             check_name("namespace", &name)?;
             let holder = view.namespace_by_id(&settings.id);
-            // Its id is worth the wait: API keys and archives refer to it, and its runs still use their ids.
+            // Wait until the old id is free instead of choosing a new id, because API keys and archives refer to it.
+            // Also, the deleted namespace's runs still occupy their workflow ids.
             if holder.is_some_and(|entry| entry.is_deleted()) {
                 let message = "the deleted namespace has not been removed yet; try `bristlecone namespace undelete`, \
                                or run this again later";
@@ -64,7 +69,8 @@ pub(crate) async fn recreate_namespace(
             new.set_state(NamespaceState::Registered);
             new.set_history_archival_state(ArchivalState::Disabled);
             new.set_visibility_archival_state(ArchivalState::Disabled);
-            // Two clusters must not write to one archive, and it was prepared only for the original's id.
+            // Keep the archival settings only in the same cluster and under the same namespace id. Two clusters must
+            // not write to one archive, and the archive was prepared only for the original namespace's id.
             if is_free && request.source_cluster_id == view.cluster.cluster_id {
                 new.history_archival_state = settings.history_archival_state;
                 new.history_archival_uri.clone_from(&settings.history_archival_uri);
@@ -106,7 +112,11 @@ fn in_namespace(change: Change, namespace_id: String) -> Result<meta_call::Kind>
             change.namespace_id = namespace_id;
             meta_call::Kind::Deployment(change)
         }
-        Change::Deployment(_) => return Err(reply::invalid_argument("a deployment can only be imported")),
+        Change::Deployment(_) => {
+            return Err(reply::invalid_argument(
+                "a restore can only import a worker deployment, not change it",
+            ));
+        }
         Change::QueueConfig(mut update) => {
             update.queue.get_or_insert_default().namespace_id = namespace_id;
             meta_call::Kind::UpdateQueueConfig(update)
@@ -143,7 +153,7 @@ pub(crate) async fn restore_entity(
         _ => return Err(reply::invalid_argument("only workflows and schedules can be restored")),
     };
     if check_destination(admin, &entity).is_err() {
-        // Stale metadata must not cause a final rejection.
+        // Stale metadata must not cause a final rejection, so catch up and check again.
         admin.meta.catch_up().await?;
         check_destination(admin, &entity)?;
     }
@@ -165,7 +175,7 @@ pub(crate) async fn restore_entity(
             pending_event_ids: progress.pending_event_ids,
         }),
         Err(rejection) if rejection.code == code::ALREADY_EXISTS => match run_id {
-            // The conflict is with another run.
+            // The requested run does not exist, so the conflict is with another run, and is a real error.
             Some(run_id) if !admin.router.inspect_import(&entity, &run_id, deadline).await?.exists => Err(rejection),
             Some(_) | None => Ok(RestoreEntityResponse {
                 existed: true,
@@ -198,14 +208,16 @@ fn deleted(name: &str) -> Rejection {
     ))
 }
 
-/// An export would miss a restored run, because it reads closed runs in the order of their closes.
+/// Fails if Temporal owns the namespace, or the namespace is being exported. An export would miss a restored run,
+/// because it reads closed runs in the order in which they closed.
 fn require_accepts_restores(namespace: &Namespace) -> Result<()> {
     let phase = namespace.migration_phase();
     if phase.is_remote() || phase.is_exporting() {
         let name = &namespace.name;
         let phase = phase.label();
         return Err(reply::failed_precondition(format!(
-            "namespace {name} is being migrated (phase {phase})"
+            "cannot restore workflows or schedules: namespace {name} is being migrated (phase {phase}); see \
+             `bristlecone migrate status`"
         )));
     }
     Ok(())

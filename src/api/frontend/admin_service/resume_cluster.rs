@@ -2,7 +2,8 @@
 //!
 //! The call fails if another cluster may be running the same workflows, or if retention would delete runs that the
 //! operator may not expect to lose. After it resumes, a restored cluster continues the backup schedule of its *source*,
-//! the cluster whose backup it was restored from.
+//! the cluster whose backup it was restored from. The *lineage* is the set of takeover records, read from the backup
+//! stores, that concern this cluster's workflows.
 
 mod expired;
 mod read_only;
@@ -26,9 +27,10 @@ use tokio::time::{Instant, sleep, timeout};
 use self::takeover::Resume;
 use super::{Admin, Result};
 
-/// The source counts as stopped once it has missed this many points of a continuous backup.
+/// The source counts as stopped once this many intervals of a continuous backup have passed without a new restore
+/// point.
 const MISSED_POINTS: u32 = 3;
-/// The longest wait for that.
+/// The longest wait for a new restore point of the source.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 const LIST_INTERVAL: Duration = Duration::from_secs(1);
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -107,8 +109,8 @@ pub(crate) async fn resume_cluster(
         match continue_backups(admin, inherited, deadline).await {
             Ok(uri) => backup_destination = uri,
             Err(rejection) => notes.push(format!(
-                "the backup schedule was not continued: {}. Correct that and repeat this command, or run `bristlecone \
-                 backup schedule`",
+                "the backup schedule was not continued: {}. Fix the cause and repeat this command, or run \
+                 `bristlecone backup schedule`",
                 rejection.message
             )),
         }
@@ -133,6 +135,7 @@ async fn check_safe_to_resume(admin: &Admin, view: &MetaView, lineage: &Lineage)
              workflows. If no other cluster has been resumed, pass --force",
         )),
         (Some(HoldKind::Restored), Some(restore)) if !restore.is_clone => {
+            // No cluster is named, so every successor other than this cluster counts as a rival.
             takeover::refuse_rivals(view, lineage, "")?;
             check_source(admin, restore, lineage).await
         }
@@ -176,7 +179,8 @@ async fn check_source(admin: &Admin, restore: &Restore, lineage: &Lineage) -> Re
             "cannot check that cluster {source} has stopped: {reason}"
         )));
     }
-    // An earlier call has stopped the source, which may still store points.
+    // An earlier call has already written the takeover record that stops the source. A stopped source may still store
+    // points, so new points prove nothing.
     if lineage
         .current()
         .contains(admin.meta.view().cluster.cluster_id.as_str())
@@ -216,7 +220,8 @@ async fn next_point(admin: &Admin, restore: &Restore) -> anyhow::Result<Option<P
     if restore.read_only_since.is_some()
         && let Ok(Ok(point)) = timeout(LIST_TIMEOUT, source.read_point(&first)).await
     {
-        // The source has accepted no write since the restored point, unless its hold has ended.
+        // The source has accepted no write since the restored point, unless its read-only hold has ended. So the newest
+        // point is a problem only if it no longer shows the same hold.
         return Ok((point.read_only_since != restore.read_only_since).then_some(first));
     }
     let age = Duration::from_nanos(ctx.clock.wall().saturating_sub(first.time).try_into().unwrap_or(0));
@@ -238,7 +243,7 @@ async fn next_point(admin: &Admin, restore: &Restore) -> anyhow::Result<Option<P
 }
 
 async fn newest_point(admin: &Admin, repository: &Repository) -> std::result::Result<PointRef, Error> {
-    // A point that a wrong clock has dated in the future must not hide new ones.
+    // Ignore points that a wrong clock has dated in the future, because they would hide the new points.
     let present = point_time_max(admin.backup.context().clock.wall());
     repository.find_point(&PointSelector::Time(present)).await
 }

@@ -1,5 +1,6 @@
 //! `PreviewRetention` shows what a shorter retention would delete, and `ConfirmRetention` ends the grace period that
-//! delays those deletions after the retention is shortened.
+//! delays those deletions after the retention is shortened. A namespace can have a separate retention period for each
+//! *outcome*, which is the status with which a run closed.
 //!
 //! # Contract
 //! The change itself is an `UpdateNamespace` between the two calls. A client that stops halfway therefore leaves the
@@ -154,7 +155,7 @@ pub(super) async fn find_loss(
     let limit = || deadline.min(Instant::now() + SEARCH_TIMEOUT);
     let closed = runs(periods, None);
     let expired = runs(periods, Some(now));
-    // This count comes from counters, so it succeeds in a namespace of any size.
+    // Visibility keeps counters for this count and needs no scan, so it succeeds in a namespace of any size.
     let closed_runs = admin
         .visibility
         .count(namespace_id, &closed, limit())
@@ -198,7 +199,7 @@ pub(super) async fn find_loss(
     }
 }
 
-/// Returns the pending changes that the request names. Those that someone else has made keep their grace period.
+/// Returns the pending changes that the request names. Other pending changes keep their grace period.
 fn selected_changes(after: &Namespace, request: &PreviewRetentionRequest) -> RetentionGrace {
     let mut grace = after.retention_grace.clone().unwrap_or_default();
     if !request.include_pending {

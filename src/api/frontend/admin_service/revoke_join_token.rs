@@ -1,4 +1,5 @@
-//! `RevokeJoinToken` invalidates an expiring or initial token. Nodes that have joined with it are not affected.
+//! `RevokeJoinToken` invalidates a token with which new nodes can join: an expiring token from `CreateJoinToken`, or
+//! the initial token that members were started with. Nodes that have already joined with it are not affected.
 
 use bristlecone_proto::admin::{RevokeJoinTokenRequest, RevokeJoinTokenResponse};
 use bristlecone_proto::node::peer_credentials_change;
@@ -12,7 +13,7 @@ pub(crate) async fn revoke_join_token(
     request: RevokeJoinTokenRequest,
     deadline: Instant,
 ) -> Result<RevokeJoinTokenResponse> {
-    // A mistyped id must not look like a success.
+    // Reject an unknown id, because a mistyped id must not look like a success.
     let is_valid = list_join_tokens(admin)
         .await?
         .tokens

@@ -1,4 +1,5 @@
-//! `RotateCa` starts to replace the built-in CA. The members do the rest, and `DescribeCa` shows their progress.
+//! `RotateCa` starts to replace the built-in certificate authority (CA), which signs the certificates for TLS between
+//! nodes. The members do the rest, and `DescribeCa` shows their progress.
 
 use bristlecone_proto::admin::{RotateCaRequest, RotateCaResponse};
 use bristlecone_proto::node::peer_credentials_change;

@@ -1,4 +1,6 @@
-//! `RotateTokenKey` replaces the key that signs tokens, once every member accepts the new one.
+//! `RotateTokenKey` replaces the key that signs task tokens and page tokens. It takes two steps, so that no member
+//! rejects a token with the new key: the first step makes the members accept the key, and the second makes them sign
+//! with it.
 
 use std::time::Duration;
 
@@ -15,7 +17,8 @@ use super::{Admin, POLL_INTERVAL, Result, STATUS_TIMEOUT};
 const KEEP_DAYS_MAX: u64 = 3_650;
 /// How long a member may take to apply the first step.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// A member's keys follow its copy of the metadata in another task.
+/// A further wait after all members have applied the first step. A member loads its keys from its copy of the metadata
+/// in a separate task, so they lag slightly.
 const GRACE: Duration = Duration::from_secs(1);
 
 pub(crate) async fn rotate_token_key(

@@ -18,7 +18,8 @@ use super::{Admin, Result};
 const EVERY_SECONDS_DEFAULT: u64 = 24 * 3_600;
 /// A hundred years.
 const SECONDS_MAX: u64 = 36_500 * 24 * 3_600;
-/// Limits on the count of the points that a schedule deletes. Continuous backup stores this many in about a day.
+/// Limits on counting the restore points that a new schedule would delete. Continuous backup stores this many points in
+/// about a day.
 const COUNTED_POINTS_MAX: u64 = 20_000;
 const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,7 +33,7 @@ pub(crate) async fn schedule_backup(
         false => (forget(admin, request).await?, Vec::new()),
     };
     admin.meta.call(call(change), deadline).await?;
-    // The response must not show the previous schedule.
+    // Catch up, so that the response does not show the previous schedule.
     admin.meta.catch_up().await?;
     Ok(ScheduleBackupResponse {
         state: Some((*admin.meta.view().backup).clone()),
@@ -129,7 +130,7 @@ async fn forget(admin: &Admin, mut request: ScheduleBackupRequest) -> Result<cha
     Ok(change::Kind::ForgetTarget(uri))
 }
 
-/// Rejects a schedule that has a `loss` of restore points, or that ends continuous backup.
+/// Rejects a schedule that ends continuous backup, or that would delete restore points, which `loss` then describes.
 fn refuse_losses(admin: &Admin, schedule: Schedule, loss: Option<&str>) -> Result<()> {
     let ends_continuous = is_continuous(&admin.meta.view().backup) && !schedule.continuous;
     let end = ends_continuous.then_some("end continuous backup, because --continuous is missing");
@@ -165,7 +166,8 @@ async fn loss_of_points(admin: &Admin, target: &Target, schedule: Schedule) -> R
     let cutoff = admin.backup.context().clock.wall() - keep;
     let repository = admin.backup.repository(target)?;
     let which = format!("restore points of all namespaces from before {}", format_time(cutoff));
-    // A shorter retention is the remedy for a full destination, so --force must work without a count.
+    // A count that fails is reported as an unknown loss, and not as an error. A shorter retention is the remedy for a
+    // full destination, so --force must work without a count.
     Ok(
         match timeout(COUNT_TIMEOUT, repository.expired_points(cutoff, COUNTED_POINTS_MAX)).await {
             Err(_) => Some(format!(

@@ -1,4 +1,5 @@
-//! `SplitShard` records the intent to split a shard in the middle, and waits until the shard map has both halves.
+//! `SplitShard` records the intent to split a shard in the middle, and waits until the shard map has both halves. The
+//! shard's *generation* rises with each split, so a repeated request that names a generation does not split twice.
 
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ pub(crate) async fn split_shard(
     let generation = request.generation.unwrap_or(latest);
     if generation > latest {
         return Err(reply::failed_precondition(format!(
-            "shard {group_id} is only at generation {latest}"
+            "cannot split shard {group_id} at generation {generation}: its current generation is {latest}"
         )));
     }
     // Unlike `Admin::retry`, this uses the whole deadline, and reports immediately that the shard has lost its quorum.
@@ -45,7 +46,8 @@ pub(crate) async fn split_shard(
             .await
         {
             Ok(_) => break,
-            // Placement changes the record too, and a repeated call splits this generation only once.
+            // Placement may have changed the shard's record at the same time. Retrying is safe, because a generation is
+            // split only once.
             Err(error) if error.code == reply::code::UNAVAILABLE && retries.has_next() => retries.pause().await,
             Err(error) => return Err(error),
         }
@@ -62,7 +64,7 @@ pub(crate) async fn split_shard(
     Ok(halves(&admin.meta.view(), group_id))
 }
 
-/// Returns a shard and the one that begins at the cut of its latest split.
+/// Returns a shard, and the shard that has the slots directly after it, which its latest split created.
 fn halves(view: &MetaView, group_id: u64) -> SplitShardResponse {
     let parent = view.shard(group_id).map(|shard| Shard::clone(shard));
     let child = view.shards().find(|shard| {
@@ -79,8 +81,8 @@ fn halves(view: &MetaView, group_id: u64) -> SplitShardResponse {
 /// Checks what the metadata cannot know about a shard that is to be split. Members have `time` to respond.
 ///
 /// # Errors
-/// `FAILED_PRECONDITION` if its replicas are in dispute or short of disk space, the server skips time, or a part
-/// of a full backup that is making progress would have to be stored again.
+/// `FAILED_PRECONDITION` if its replicas differ without a majority or are short of disk space, the server can skip
+/// time, or a full backup is making progress. A split would force part of that backup to be stored again.
 async fn check_splittable(admin: &Admin, group_id: u64, time: Duration) -> Result<()> {
     let refuse = |reason| {
         Err(reply::failed_precondition(format!(
@@ -103,7 +105,7 @@ async fn check_splittable(admin: &Admin, group_id: u64, time: Duration) -> Resul
     }
     let reports = admin.control.reports(time).await;
     if reports.lacks_room_to_split(group_id) {
-        return refuse("the disks of too many of its replicas are nearly full");
+        return refuse("the disks of too many of its replicas are nearly full; add disk space first");
     }
     if reports.is_disputed(group_id) {
         return refuse("its replicas differ, and no majority agrees; see `bristlecone cluster health`");

@@ -1,6 +1,6 @@
 //! Handles `StandbyStatus` and `PromoteStandby` on a node that is already a member of a cluster. Both describe the
-//! promotion that created the cluster, so that `standby promote` can safely be repeated. While a node is still a
-//! standby, `crate::grpc::unjoined` serves these calls.
+//! promotion that turned a standby into this cluster, so that `standby promote` can safely be repeated. While a node is
+//! still a standby, `crate::grpc::unjoined` serves these calls.
 
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_engine::metadata::hold::HoldKind;

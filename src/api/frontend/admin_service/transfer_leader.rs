@@ -1,5 +1,5 @@
 //! `TransferLeader` makes another replica the leader of a group. For a shard, it also records that replica as the
-//! preferred leader.
+//! preferred leader, so that automatic placement does not move the leadership back.
 
 use bristlecone_engine::metadata::META_GROUP;
 use bristlecone_engine::routing::errors::{peer_failure, unavailable};
@@ -58,7 +58,7 @@ pub(crate) async fn transfer_leader(
 /// `ClusterControl::transfer_local_leader` on the leader.
 async fn request_transfer(admin: &Admin, group_id: u64, to: u64, deadline: Instant) -> Result<()> {
     admin.router.metadata().lost_quorums().check(group_id)?;
-    // Ask the target, because this node may have no replica.
+    // Ask the target node who the leader is, because this node may have no replica of the group.
     let time = deadline.saturating_duration_since(Instant::now());
     let report = admin.control.ask_status(to, StatusRequest::default(), time).await;
     let report = report.map_err(|reason| unavailable(&format!("node {to} does not respond: {reason}")))?;
@@ -69,6 +69,7 @@ async fn request_transfer(admin: &Admin, group_id: u64, to: u64, deadline: Insta
     }
 
     let replica = report.groups.iter().find(|replica| replica.group_id == group_id);
+    // A leader of 0 means that the replica knows of no leader.
     let leader = replica.map(|replica| replica.leader).filter(|leader| *leader != 0);
     let Some(leader) = leader else {
         return Err(unavailable(&format!("group {group_id} has no leader; retry")));

@@ -22,7 +22,8 @@ pub(crate) async fn undelete_namespace(
         .map(|entry| &entry.record)
         .filter(|record| record.name == name || record.former.as_ref().is_some_and(|former| former.name == name))
         .collect();
-    // A soft-deleted namespace still has the name, so no earlier one could get it back.
+    // A soft-deleted namespace keeps its name, so no namespace that had the name earlier could get it back. If there is
+    // a soft-deleted one, it is the only candidate.
     let holder = candidates
         .iter()
         .find(|record| record.name == name && record.deleted.is_none());

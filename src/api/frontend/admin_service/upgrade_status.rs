@@ -1,4 +1,5 @@
-//! `UpgradeStatus` compares the cluster's feature level with the levels that its members support.
+//! `UpgradeStatus` compares the cluster's feature level with the levels that its members support. A *feature level* is
+//! a number that determines which data formats the cluster uses.
 
 use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::admin::{MemberLevels, UpgradeStatusResponse};
@@ -41,7 +42,7 @@ pub(crate) async fn upgrade_status(admin: &Admin) -> Result<UpgradeStatusRespons
     })
 }
 
-/// Returns the levels that a member has reported, or those of its record if it has not responded.
+/// Returns the levels that a member has reported, or the levels in its metadata record if it has not responded.
 fn levels_of(member: &Member, report: Option<StatusReply>) -> MemberLevels {
     let recorded = MemberLevels {
         node_id: member.node_id,

@@ -26,7 +26,8 @@ pub const RUNS_MAX: usize = 1_000;
 /// Maximum number of fingerprints in a plan. They take about as much space as the longest list of ids.
 pub const FINGERPRINTS_MAX: usize = 50_000;
 
-/// A hash of the id of a closed run, or of the workflow id of an open run, which its successors share.
+/// A hash of a closed run's run id, or of an open run's workflow id. With the workflow id, the fingerprint also matches
+/// any run that replaces the open one.
 pub type Fingerprint = [u8; 4];
 
 /// Returns the plan in a request, if it has one.
@@ -99,7 +100,8 @@ pub fn fingerprint(plan: &BatchPlan, target: &Target) -> Fingerprint {
     )
 }
 
-/// Returns whether the plan's fingerprints include an execution. It may have closed since the preview.
+/// Returns whether the plan's fingerprints include an execution, or the plan has none. Both ids are tried, because a
+/// run that was open in the preview may have closed since.
 pub fn includes(plan: &BatchPlan, target: &Target) -> bool {
     let known: &[Fingerprint] = plan.fingerprints.as_chunks().0;
     known.is_empty()
@@ -108,7 +110,8 @@ pub fn includes(plan: &BatchPlan, target: &Target) -> bool {
             .any(|id| known.binary_search(&hash(plan, id)).is_ok())
 }
 
-/// The seed differs between previews, so that ids cannot be chosen to collide.
+/// Hashes an id, with the time of the preview as the seed. The seed differs between previews, so that ids cannot be
+/// chosen to collide.
 fn hash(plan: &BatchPlan, id: &str) -> Fingerprint {
     (xxh3_64_with_seed(id.as_bytes(), plan.now.cast_unsigned()) as u32).to_be_bytes()
 }

@@ -1,4 +1,5 @@
-//! The progress of a batch job, as stored in its heartbeats, its result and its memo.
+//! The progress of a batch job (one of Temporal's batch operations), as stored in its activity's heartbeats, its result
+//! and its memo. `job/run.rs` writes it, and `DescribeBatchOperation` reads it.
 
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::common::v1::{Payload, Payloads, WorkflowExecution};

@@ -1,4 +1,5 @@
-//! Validates batch requests and derives the filter that selects their executions.
+//! Validates the requests of `StartBatchOperation`, and derives the filter that selects a batch job's executions. The
+//! handler, the preview and the running job all use it.
 
 use std::collections::BTreeMap;
 
@@ -84,7 +85,7 @@ pub fn execution_type(operation: BatchOperationType) -> ExecutionType {
     }
 }
 
-/// Moves `target_executions` into the older `executions`, which every version's jobs read.
+/// Moves `target_executions` into the older field `executions`, which is the only one that a running job reads.
 pub fn merge_targets(request: &mut StartBatchOperationRequest) {
     let targets = std::mem::take(&mut request.target_executions).into_iter();
     request.executions.extend(targets.map(|target| WorkflowExecution {
@@ -263,7 +264,8 @@ pub fn filter(
     if request.visibility_query.is_empty() {
         return Ok(None);
     }
-    // In a list request a query without a condition matches everything. Here it probably has an unset variable.
+    // In a list request, a query without a condition matches everything. Here it probably comes from a script with an
+    // unset variable, so reject it.
     if Query::parse(&request.visibility_query)?.condition.is_none() {
         return Err(FilterError::Invalid("the query is blank".into()));
     }

@@ -1,4 +1,5 @@
-//! Maps a batch job to the workflow that runs it, and that workflow's description back to the job's.
+//! Maps a batch job (one of Temporal's batch operations) to the workflow that runs it, and that workflow's description
+//! back to the job's. The handlers that start, describe and list batch operations call it.
 
 use bristlecone_machine::validate::INTERNAL_TASK_QUEUE;
 use bristlecone_proto::temporal::api::common::v1::{
@@ -30,7 +31,8 @@ pub const WORKFLOW_TYPE: &str = "temporal-sys-batch-workflow-protobuf";
 const TYPE_MEMO: &str = "batch_operation_type";
 const REASON_MEMO: &str = "batch_operation_reason";
 const QUERY_MEMO: &str = "batch_operation_visibility_query";
-/// Memo key of the listed executions, as pairs of a business id and a run id.
+/// Memo key of the listed executions, as pairs of a business id (the id of a workflow, standalone activity or Nexus
+/// operation) and a run id.
 const EXECUTIONS_MEMO: &str = "batch_operation_executions";
 /// Memo key under which a finished job records its `Stats`.
 pub const STATS_MEMO: &str = "batch_operation_stats";

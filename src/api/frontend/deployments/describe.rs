@@ -85,7 +85,8 @@ pub fn routing(deployment: Option<&record::Deployment>) -> RoutingConfig {
 
 fn version_summary(entry: &VersionEntry) -> WorkerDeploymentVersionSummary {
     let info = &entry.info;
-    // Temporal reports when the drainage status of a current version was cleared.
+    // Temporal reports when the drainage status of a current version was cleared, so report the time at which the
+    // version became current.
     let cleared = info.current_since_time.map(|since| VersionDrainageInfo {
         last_changed_time: Some(since),
         last_checked_time: Some(since),

@@ -36,7 +36,8 @@ use tokio::time::{Instant, sleep_until};
 
 const PASS_INTERVAL: Duration = Duration::from_millis(250);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the job leaves a new routing change to its caller, which normally propagates it.
+/// How long the job waits before it propagates a new routing change. The call that made the change normally propagates
+/// it within this time.
 const PROPAGATION_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of searches and propagations in flight, in all and for one namespace.
 const CONCURRENT_MAX: usize = 16;
@@ -55,18 +56,19 @@ pub fn run(frontend: Frontend) -> BoxFuture<'static, ()> {
 struct DeploymentJob {
     frontend: Frontend,
     subjects: BTreeMap<Subject, Progress>,
-    /// Each yields whether its search found no workflows.
+    /// The work in flight. Each result says whether a search found no workflows, and is `false` for a propagation.
     running: FuturesUnordered<BoxFuture<'static, (Subject, Result<bool>)>>,
 }
 
-/// Something that the job must do. It includes the time of its cause, so a later cause starts without progress.
+/// One piece of work for the job: a deployment's routing to propagate, or a draining version to check. It includes
+/// `since`, so a version that begins to drain again is a new subject, without the earlier progress.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Subject {
     namespace_id: String,
     deployment_name: String,
     /// The version that is draining. Empty for the propagation of the deployment's routing.
     build_id: String,
-    /// Seconds and nanoseconds.
+    /// When the version began to drain, or the deployment was created, in seconds and nanoseconds.
     since: (i64, i32),
 }
 
@@ -303,7 +305,8 @@ async fn check_drainage(
     Ok(is_empty)
 }
 
-/// Returns the filter for the open workflows that are pinned to a version. A paused workflow needs its workers again.
+/// Returns the filter for the open workflows that are pinned to a version. It includes paused workflows, because they
+/// will need the version's workers again.
 fn pinned_to(version: &WorkerDeploymentVersion) -> Result<Filter> {
     let literal = versioning::version_string(version)
         .replace('\\', "\\\\")

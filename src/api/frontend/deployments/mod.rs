@@ -68,7 +68,7 @@ impl Frontend {
         })
     }
 
-    /// Completes a change with its namespace, the limits, and the versions that it may delete.
+    /// Fills in a change's namespace, the configured limits, and the version that the change may delete.
     async fn prepare_change(
         &self,
         namespace: &record::Namespace,

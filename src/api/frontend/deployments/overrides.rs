@@ -1,9 +1,10 @@
-//! Reactivates the version that a versioning override names.
+//! Reactivates the worker deployment version that a versioning override names. The handlers that accept an override
+//! call this after they have changed the workflow.
 //!
 //! # Contract
 //! The state machine validates overrides. If one pins a workflow to a drained or inactive version, and reactivation is
-//! enabled, the version is made to drain again before the call returns. The workflow has changed by then, so a failure
-//! is only logged.
+//! enabled, the version's status is set back to draining before the call returns. The workflow has changed by then, so
+//! a failure is only logged.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use super::version_change;
 use crate::frontend::{Frontend, Result, errors};
 
-/// How long a call waits for the reactivation. It covers an election.
+/// How long a call waits for the reactivation. It is long enough for an election in the meta group.
 const REACTIVATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Frontend {

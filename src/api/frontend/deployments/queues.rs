@@ -1,9 +1,11 @@
-//! Asks brokers about the pollers and backlogs of a version's task queues.
+//! Asks brokers about the pollers and backlogs of a worker deployment version's task queues. The answers describe a
+//! version, and decide whether it may be deleted or made current.
 
 use std::time::Duration;
 
 use bristlecone_engine::metadata::deployments::VersionEntry;
 use bristlecone_machine::versioning::version_string;
+use bristlecone_proto::Required;
 use bristlecone_proto::node::deployment_change::{Kind, QueueCheck};
 use bristlecone_proto::node::{DeploymentChange, QueueDescription, QueueKey, TaskKind};
 use bristlecone_proto::reply::{self, code};
@@ -20,7 +22,7 @@ const CONCURRENT_DESCRIBES: usize = 16;
 const POLLERS_RETRY: RetryPolicy = RetryPolicy::constant("version_pollers", Duration::from_millis(200));
 
 impl Frontend {
-    /// Returns a version's share of each of `queues`, in the same order.
+    /// Describes the part of each of `queues` that belongs to `version`, in the same order.
     pub(in crate::frontend) fn describe_version_queues<'a>(
         &'a self,
         namespace_id: &'a str,
@@ -120,13 +122,14 @@ impl Frontend {
             misses_active_queues: false,
         };
         while let Some(queue) = described.try_next().await? {
-            let stats = queue.stats.unwrap_or_default();
+            let stats = queue.stats.required("QueueDescription.stats")?;
             check.misses_active_queues |= stats.approximate_backlog_count > 0 || stats.tasks_add_rate > 0.0;
         }
         Ok(check)
     }
 
-    /// Returns whether a version has pollers. If its queues have just moved, waits until their brokers can tell.
+    /// Returns whether a version has pollers. If its queues have just moved to other brokers, waits until those brokers
+    /// can tell.
     async fn has_pollers(&self, namespace_id: &str, entry: &VersionEntry, deadline: Instant) -> Result<bool> {
         let attempt = || async {
             let unknown = || {

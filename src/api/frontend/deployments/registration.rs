@@ -1,4 +1,5 @@
-//! Registers the task queues that versioned workers poll.
+//! Registers the task queues that versioned workers poll, in their worker deployment versions. Each task poll calls
+//! [`Frontend::register_poller`] before it waits for a task.
 //!
 //! # Contract
 //! A poll of a registered queue costs one lookup in the metadata view. The first polls of a queue wait for the metadata
@@ -39,7 +40,7 @@ const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 /// from filling the meta group's mailbox.
 #[derive(Debug, Default)]
 pub(in crate::frontend) struct ChangeLocks {
-    /// The locks that are in use, by namespace id and number.
+    /// The locks that are in use, by namespace id and lock number. A change's hash selects the number.
     locks: parking_lot::Mutex<BTreeMap<(String, u64), Weak<ChangeLock>>>,
 }
 
@@ -139,7 +140,8 @@ impl Frontend {
         {
             return Err(rejection);
         }
-        // A poll of a sticky queue is announced on its normal queue, which must not be taken for a sticky one.
+        // A poll of a sticky queue is announced on its normal queue. Clear the poll's own queue, so that the broker
+        // does not take the normal queue for a sticky one.
         let poll = Poll {
             queue: None,
             ..accepted.poll.clone()

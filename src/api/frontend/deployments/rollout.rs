@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{deployment_change, describe, version_change};
 use crate::frontend::{Call, Frontend, Result, errors};
 
-/// How long a call waits for the propagation, measured from its arrival. It covers an election.
+/// How long a call waits for the propagation, measured from the call's arrival. It is long enough for an election.
 const PROPAGATION_WAIT: Duration = Duration::from_secs(5);
 
 /// The fields that the requests for the current and the ramping version share.
@@ -84,7 +84,8 @@ impl Frontend {
             log_change(namespace, &after, &routing);
         }
         let until = call.wait_until(PROPAGATION_WAIT);
-        // The change has been made, so a failure only shows in the deployment's update state.
+        // The change has been made, so do not fail the call if its propagation fails. That only shows in the
+        // deployment's update state.
         drop(timeout_at(until, self.propagate_routing(namespace, &after, until)).await);
         Ok((previous, deployments::conflict_token(&after)))
     }

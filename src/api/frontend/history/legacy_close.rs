@@ -1,4 +1,5 @@
-//! Close events for older clients, which follow a run to its successor only after a continue-as-new event.
+//! Close events for older clients, which follow a run to its successor only after a continue-as-new event. `history.rs`
+//! uses this for a caller that does not announce the feature `follows-next-run-id`.
 
 use bristlecone_proto::temporal::api::enums::v1::{EventType, TimeoutType};
 use bristlecone_proto::temporal::api::failure::v1::failure::FailureInfo;

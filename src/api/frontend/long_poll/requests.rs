@@ -29,7 +29,8 @@ impl LongPollRequest for api::GetWorkflowExecutionHistoryRequest {
     }
 
     fn pending(self, frontend: &Frontend, found: Option<Found>) -> Option<HistoryResponse> {
-        // A run is found only by a call whose token names none yet.
+        // Return the caller's token unchanged, unless an attempt has found the run. That happens only if the token
+        // names no run yet, and the new token below then names the run.
         if found.is_none() && !self.next_page_token.is_empty() {
             return Some(HistoryResponse::empty(self.next_page_token));
         }
@@ -72,7 +73,8 @@ impl LongPollRequest for api::UpdateWorkflowExecutionRequest {
     /// After `ACCEPTED`, SDKs poll for the outcome. After any earlier stage, they send the update again.
     fn pending(self, _: &Frontend, found: Option<Found>) -> Option<Self::Response> {
         let mut reference = update_ref(&self);
-        // Another call may have sent the same update, so its acceptance does not show that these are attached.
+        // Another call may have sent the same update, so its acceptance does not show that this call's callbacks are
+        // attached. A call with callbacks must therefore be sent again.
         let has_callbacks = self
             .request
             .is_some_and(|request| !request.completion_callbacks.is_empty());
@@ -218,7 +220,8 @@ fn history_wait(frontend: &Frontend, namespace: &str) -> Duration {
     Duration::from_millis(frontend.settings_of(namespace).frontend.history_wait_ms.unsigned_abs())
 }
 
-/// Leaves no margin before the deadline: applications set a short one to limit how long they wait for an update.
+/// Returns the wait for an update. It leaves no margin before the caller's deadline, because applications set a short
+/// deadline to limit how long they wait for an update.
 fn update_wait(frontend: &Frontend, call: &Call, namespace: &str) -> Wait {
     Wait::Change(
         call.hard_deadline()

@@ -1,4 +1,5 @@
-//! A node's connections to Temporal: one for each namespace whose calls it forwards.
+//! A node's connections to Temporal: one for each namespace whose calls it forwards. The migration proxy gets its
+//! connection here for each forwarded call.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,7 +38,8 @@ impl Frontend {
             .map_err(|status| unusable(status.message()))?;
         known.insert(namespace.id.clone(), (endpoint.clone(), Arc::clone(&connection)));
 
-        // The credentials must not stay in memory for longer than they are needed.
+        // Drop the connection once the namespace no longer uses this endpoint, so that the credentials do not stay in
+        // memory for longer than they are needed.
         let connections = self.connections().clone();
         let mut view = self.metadata().watch();
         let id = namespace.id.clone();

@@ -1,7 +1,7 @@
 //! Forwards one call to Temporal for the migration proxy, and *confirms* the response before the caller gets it.
 //!
 //! To confirm a response is to make sure that a cutover cannot lose what it reports. During an import, this takes a
-//! *dirty marker*: a row which says that the entity must be copied from Temporal again.
+//! dirty marker.
 //!
 //! # Contract
 //! | After Temporal has responded to | The response is confirmed once |
@@ -15,6 +15,10 @@
 //! cutover. So a node with stale metadata can forward a call, but never acknowledge it.
 //!
 //! An exchange is a task of its own, so that a write gets its dirty marker even if its caller has gone.
+//!
+//! A *counted* call is one that a cutover waits for. A *direct* write or worker is one that reaches Temporal without
+//! passing through this cluster. To detect those, each forwarded call leaves a *fingerprint*, a hash by which the
+//! migration recognizes the call's events or its poller.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -100,7 +104,8 @@ impl Passage {
             });
         }
         if let Err(rejection) = self.check_token(namespace) {
-            // This node may not know yet that the cluster has taken over, and has issued the token since.
+            // The token is not Temporal's. This cluster may have taken over and issued it, without this node knowing
+            // yet. So reject it only after confirming that Temporal still owns the namespace.
             return if Box::pin(self.confirm(Subject::default(), counted)).await? {
                 Err(rejection)
             } else {
@@ -178,7 +183,8 @@ impl Passage {
             })
         });
         match (connection.call(call).await, unchanged) {
-            // Older releases need a setting to return an update once it is accepted.
+            // Older releases of Temporal need a setting to return an update once it is accepted. If that is off, send
+            // the caller's original request.
             (Err(status), Some(unchanged)) if temporal::errors::is_disabled(&status) => {
                 connection.call(*unchanged).await
             }
@@ -189,8 +195,8 @@ impl Passage {
         }
     }
 
-    /// Checks that a task token is Temporal's, and of this namespace. The migration's credentials may be valid in
-    /// others too, and Temporal's own check can be turned off.
+    /// Checks that a task token is Temporal's, and belongs to this namespace. The migration's credentials may be valid
+    /// in other namespaces too, and Temporal's own check can be turned off.
     fn check_token(&self, namespace: &record::Namespace) -> Result<()> {
         let token = self.layout.token(&self.request);
         if !token.is_empty() && tokens::namespace_id(token) != Some(remote_id(namespace)) {
@@ -272,8 +278,8 @@ impl Passage {
         Ok(())
     }
 
-    /// Records a poll's fingerprint, so that its worker is not reported as direct. The first poll of a queue marks the
-    /// queue dirty, because no open run may name it.
+    /// Records a poll's fingerprint, so that its worker is not reported as direct. The first poll of a queue adds a
+    /// dirty marker for the queue, because the import may not learn of the queue from any open run.
     fn note_poll(&self, namespace: &record::Namespace) {
         let Some(queue) = self.layout.queue(&self.request) else {
             return;
@@ -316,7 +322,8 @@ impl Passage {
         }
     }
 
-    /// Like [`Passage::confirm`], for a run that Temporal has closed and will delete. That can take it a minute.
+    /// Like [`Passage::confirm`], for a run that Temporal has closed and will delete. The deletion can take Temporal a
+    /// minute.
     async fn confirm_deletion(&self, client: temporal::Client) -> Result<bool> {
         let request = api::DeleteWorkflowExecutionRequest::decode(self.request.clone()).unwrap_or_default();
         let namespace = request.namespace;
@@ -455,7 +462,8 @@ fn is_open_at_temporal(namespace: &record::Namespace) -> bool {
 
 fn rejection(status: &Status) -> Rejection {
     match status.code() {
-        // These are about our credentials. A worker would assume that its own were rejected, and stop.
+        // These errors are about the migration's credentials. A worker that received one would assume that its own
+        // credentials were rejected, and stop.
         _ if temporal::errors::is_unauthorized(status) => bad_credentials(),
         _ if temporal::errors::is_not_temporal(status) => plain(
             code::UNAVAILABLE,
@@ -481,6 +489,6 @@ fn bad_credentials() -> Rejection {
 }
 
 fn unconfirmed(reason: &str) -> Rejection {
-    let text = format!("the call was forwarded to Temporal, but this cluster could not record that: {reason}");
+    let text = format!("the call was forwarded to Temporal, but this cluster could not record the call: {reason}");
     plain(code::UNAVAILABLE, text)
 }

@@ -1,4 +1,5 @@
-//! Finds the fields that the migration proxy needs in encoded messages, by their names in the API's descriptors.
+//! Finds the fields that the migration proxy needs in encoded requests and responses, by their names in the API's
+//! descriptors. The proxy forwards calls to Temporal without decoding them, and uses one [`Layout`] per RPC.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -17,7 +18,7 @@ use crate::frontend::rpcs::{self, Rpc, WhileMoving};
 pub const HISTORY: &str = "GetWorkflowExecutionHistory";
 pub const UPDATE: &str = "UpdateWorkflowExecution";
 
-// The places where messages have each value. A message uses the first that it has.
+// The field paths at which messages can have each value. A message uses the first path that its type has.
 const WORKFLOW_ID: &[&str] = &[
     "workflow_id",
     "workflow_execution.workflow_id",
@@ -56,12 +57,13 @@ pub struct Layout {
     waits: Path,
     request_id: Path,
     identity: Path,
-    /// The name of a polled task queue, and for a sticky queue that of its normal one.
+    /// The name of a polled task queue and, for a sticky queue, the name of its normal queue.
     queue: (Path, Path),
     schedule_id: Path,
-    /// For a deployment or a task queue's configuration: the prefix of the id of its dirty marker, and its name.
+    /// For a call that changes a deployment or a task queue's configuration: the id prefix of its dirty marker (the row
+    /// which says that it must be copied from Temporal again), and the field with its name.
     setting: Option<(&'static str, Path)>,
-    /// The workflow id and the run id.
+    /// The workflow id and the run id in the request. `returned` has those in the response.
     requested: (Path, Path),
     returned: (Path, Path),
     returned_token: Path,
@@ -123,11 +125,13 @@ impl Layout {
         (!layout.namespace.0.is_empty()).then_some(layout)
     }
 
-    /// Returns `None` for a request with one of our page tokens, which is served here even after an export. Only the
-    /// tokens for a history in its own order can be converted: Temporal's always, and ours in a long poll.
+    /// Returns how the proxy treats this request, or `None` if it has one of our page tokens and is therefore served
+    /// here, even after an export. The exception is a long poll for a history, whose token can be converted to
+    /// Temporal's.
     pub fn kind(&self, request: &[u8]) -> Option<WhileMoving> {
         match self.page_token.bytes(request).first() {
-            // See `tokens.rs`. The smallest key of a field is 8.
+            // Our tokens begin with a byte below 8. Temporal's are protobuf messages, whose first byte is a field key
+            // of at least 8. See `tokens.rs`.
             Some(0..8) if !self.waits.is_set(request) => None,
             Some(_) if self.waits.0.is_empty() => Some(WhileMoving::Page),
             _ => Some(self.kind),
@@ -209,7 +213,7 @@ impl Layout {
             Some(&number) if eager.is_set(request) && !forced.is_set(request) => number,
             _ => return request.clone(),
         };
-        // The last occurrence of a field counts.
+        // Append the field with the value false, because a decoder uses a field's last occurrence.
         let mut longer = request.to_vec();
         encode_key(number, WireType::Varint, &mut longer);
         encode_varint(0, &mut longer);
@@ -244,8 +248,8 @@ impl Path {
     }
 }
 
-/// Returns the content of a field's last occurrence, as a decoder would. That of a number is empty. Returns `None` if
-/// the field is absent or the message is malformed.
+/// Returns the content of a field's last occurrence, as a decoder would. The content of a numeric field is returned as
+/// empty. Returns `None` if the field is absent or the message is malformed.
 pub fn find<'a>(mut message: &'a [u8], path: &[u32]) -> Option<&'a [u8]> {
     let (wanted, inner) = path.split_first()?;
     let mut found = None;

@@ -1,5 +1,6 @@
 //! Handles the few requests that the migration proxy must inspect, because it rejects them for their content or changes
-//! them before it forwards them to Temporal.
+//! them before it forwards them to Temporal. During a cutover, the migration pauses the schedules in Temporal and
+//! writes to their notes. Callers do not see those changes.
 
 use bristlecone_migrate::job::undo_cutover_changes;
 use bristlecone_migrate::source::HANDOVER_KEY;
@@ -12,10 +13,11 @@ use bytes::Bytes;
 
 use crate::frontend::Result;
 
-/// Checks that a call may be forwarded. `encoded_id` is its subject's.
+/// Checks that a call may be forwarded. `encoded_id` is the id of the entity that the call acts on.
 ///
 /// # Errors
-/// It would use the migration's credentials for what only Temporal's operator may do, or start what cannot move.
+/// The call would use the migration's credentials for a change that only Temporal's operator may make, or would start a
+/// workflow with a reserved id, which could not be moved here.
 pub fn check(method: &str, request: &Bytes, encoded_id: &str) -> Result<()> {
     match method {
         "UpdateNamespace" => {
@@ -70,6 +72,7 @@ pub fn owners_description(response: &Bytes) -> Option<Bytes> {
     undo_cutover_changes(described.schedule.as_mut()?).then(|| described.encode_to_vec().into())
 }
 
+/// Returns the name of a setting in the update that only Temporal's operator may change, if there is one.
 fn operators_setting(update: &api::UpdateNamespaceRequest) -> Option<&'static str> {
     let info = update.update_info.as_ref();
     let config = update.config.as_ref();

@@ -173,7 +173,8 @@ pub(super) fn pending_page(request: &[u8]) -> Option<Bytes> {
     })))
 }
 
-/// Temporal continues at a token's end, once the history is longer than that or the run has closed.
+/// Returns Temporal's token for a long poll that has read all events before `end_event_id`. Temporal continues from
+/// there once the history has grown or the run has closed.
 fn token_from(run_id: String, end_event_id: i64) -> Bytes {
     HistoryToken {
         run_id,

@@ -17,10 +17,13 @@ pub async fn handle(
     call: Call,
     request: AddSearchAttributesRequest,
 ) -> Result<AddSearchAttributesResponse> {
+    // The namespace is required, but invalid attributes are reported before an empty namespace name.
     let namespace = frontend.optional_namespace(&request.namespace)?;
     check(&request.search_attributes)?;
     let mut namespace = namespaces::copy(&namespace.ok_or_else(errors::namespace_missing)?.record)?;
     if add(&mut namespace.search_attributes, request.search_attributes)? {
+        // This fails with a retryable error if the record has changed since it was read, so no concurrent change is
+        // lost.
         frontend
             .metadata()
             .call(meta_call::Kind::PutNamespace(namespace), call.work_deadline())

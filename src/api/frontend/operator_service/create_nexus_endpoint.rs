@@ -49,7 +49,7 @@ pub(super) fn check(spec: &EndpointSpec, settings: &Settings) -> Result<()> {
                 ..TaskQueue::default()
             };
             let queue = Some(&queue).filter(|queue| !queue.name.is_empty());
-            if let Err(issue) = validate::task_queue(queue, "", &settings.core) {
+            if let Err(issue) = validate::task_queue(queue, validate::NO_DEFAULT_NAME, &settings.core) {
                 issues.push(format!("invalid target task queue: {issue:?}"));
             }
         }

@@ -1,5 +1,7 @@
 //! `DeleteNamespace` marks a namespace as deleted and renames it, which frees its name immediately. It can be undeleted
 //! until its delay expires. Deleting it again with a different delay reschedules the removal.
+//!
+//! The record's `former` field has the earlier name and state, and is set only while the namespace can be undeleted.
 
 use bristlecone_engine::metadata::DELETED_INFIX;
 use bristlecone_proto::node::{DeleteNamespace, RenameNamespace, meta_call};
@@ -40,7 +42,8 @@ pub async fn handle(
         namespace.deleted = Some(timestamp(frontend.wall()));
         namespace.delete_delay = Some(delay);
     }
-    // A repetition is sent too, because a cluster admin takes over a tenant's deletion with it.
+    // Send the change even if the namespace is already deleted. If a cluster admin repeats a tenant's deletion, the
+    // deletion becomes the admin's, and the tenant can no longer undo it.
     if !is_final {
         let allow_targets = settings.frontend.delete_endpoint_targets;
         let delete = DeleteNamespace {
@@ -56,8 +59,9 @@ pub async fn handle(
     let meta = frontend.meta();
     let new_name = deleted_name(&namespace, |name| meta.namespace(name).is_some())?;
     if new_name != namespace.name {
-        // Fence the shards before the name is freed. Otherwise a leader with stale metadata could acknowledge writes to
-        // this namespace that are meant for a new namespace of the same name.
+        // Before the name is freed, *fence* the shards: each commits never again to use metadata from before the
+        // deletion. Otherwise a leader with stale metadata could acknowledge writes to this namespace that are meant
+        // for a new namespace of the same name.
         if !planted!(NameFreedEarly) {
             frontend
                 .namespace_data()

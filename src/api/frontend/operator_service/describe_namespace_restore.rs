@@ -1,5 +1,6 @@
-//! `DescribeNamespaceRestore` reports a namespace's latest restore. A restore rewrites no execution, so it is complete
-//! as soon as it is recorded, and its counts are zero.
+//! `DescribeNamespaceRestore` reports a namespace's latest `RestoreNamespace`, which ends a soft deletion and has
+//! nothing to do with backups. Such a restore rewrites no execution, so it is complete as soon as it is recorded, and
+//! its counts are zero.
 
 use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::NamespaceRestoreState;

@@ -13,6 +13,7 @@ pub async fn handle(frontend: Frontend, _: Call, _: ListClustersRequest) -> Resu
         cluster_name: CLUSTER_NAME.to_owned(),
         cluster_id: meta.cluster.cluster_id.clone(),
         address: frontend.node().api_address.clone(),
+        // Temporal's default for a single cluster. This server does not use failover versions.
         initial_failover_version: 1,
         history_shard_count: i32::try_from(meta.shards().count()).unwrap_or(i32::MAX),
         is_connection_enabled: true,

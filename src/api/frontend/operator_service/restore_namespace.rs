@@ -12,6 +12,7 @@ pub async fn handle(
     request: RestoreNamespaceRequest,
 ) -> Result<RestoreNamespaceResponse> {
     let mut namespace = frontend.namespace_by_name_or_id(&request.namespace, &request.namespace_id)?;
+    // `former` is set while a deleted namespace can still be undeleted.
     if namespace.record.former.is_none() {
         namespace = namespaces::in_state(namespace, &[NamespaceState::Registered, NamespaceState::SoftDeleted])?;
     }
@@ -20,7 +21,8 @@ pub async fn handle(
         .metadata()
         .call(meta_call::Kind::UndeleteNamespace(id.clone()), call.work_deadline())
         .await?;
-    // Success means that every shard has resumed, so there is no job to follow afterwards.
+    // Wait until every shard uses the new metadata. Success then means that the namespace runs again everywhere, so the
+    // caller has no job to follow afterwards.
     frontend.namespace_data().fence_shards(id, call.work_deadline()).await?;
     Ok(RestoreNamespaceResponse {})
 }

@@ -16,10 +16,12 @@ pub async fn handle(
     if !namespace.is_soft_deleted() {
         namespaces::check_deletable(&namespace.record.name, &frontend.settings())?;
     }
-    // A repetition is sent too, because a cluster admin takes over a tenant's soft deletion with it.
+    // Send the change even if the namespace is already soft-deleted. If a cluster admin repeats a tenant's soft
+    // deletion, it becomes the admin's, and the tenant can no longer undo it.
     let mut record = namespaces::copy(&namespace.record)?;
     record.set_state(NamespaceState::SoftDeleted);
-    // Callers of an endpoint that targets the namespace keep retrying, as they do while it has no worker.
+    // Allow this even if a Nexus endpoint targets the namespace. The endpoint's callers keep retrying, as they do while
+    // it has no worker.
     let delete = DeleteNamespace {
         namespace: Some(record),
         allow_targets: true,
@@ -29,7 +31,8 @@ pub async fn handle(
         .metadata()
         .call(meta_call::Kind::DeleteNamespace(delete), call.work_deadline())
         .await?;
-    // Otherwise a leader with stale metadata would go on firing timers. A retry of the call fences again.
+    // Wait until every shard uses the new metadata. Otherwise a leader with stale metadata would go on firing timers. A
+    // retry of the call waits again.
     frontend
         .namespace_data()
         .fence_shards(&namespace.record.id, call.work_deadline())

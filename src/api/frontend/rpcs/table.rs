@@ -17,7 +17,7 @@
 //! | `response` | How the memory of the response is charged; see [`ResponseCost`]. |
 //! | `request_bytes_max` | Optional: a size limit other than that of the service. |
 //! | `scope` | `Namespace` if the request names an existing namespace, `Optional` if it may, otherwise `Cluster`. |
-//! | `quota`, `priority`, `metadata`, `long_poll` | How calls are admitted; see [`Policy`]. |
+//! | `quota`, `priority`, `metadata`, `long_poll` | How calls are admitted; see [`Policy`] and [`Quota`]. |
 //! | `held` | Optional: how a held cluster treats a call that needs `NamespaceWrite`; see [`WhileHeld`]. |
 //!
 //! An RPC under `disabled` has no handler and returns the rejection from the named function of [`disabled`]. An RPC

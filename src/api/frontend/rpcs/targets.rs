@@ -1,7 +1,8 @@
 //! Extracts from a request what authorization and the audit log need beyond its namespace name, such as the namespace
 //! id in a task token, or the ids to record. The result is a [`Target`].
 //!
-//! The `target` column of the RPC table names one of these functions, which adds to the request's namespace field.
+//! The `target` column of the RPC table names one of these functions. The table combines its result with the request's
+//! namespace field. An RPC with `audit: IfTargeted` is recorded only if the result has ids to record.
 
 use std::any::Any;
 
@@ -139,7 +140,8 @@ pub(super) fn namespace_id<'a>(id: &str, _: &Tokens) -> Target<'a> {
     }
 }
 
-/// A change of a concurrency limit is recorded, as in the admin service, and may need the admin role.
+/// Records a change of a concurrency limit, as the admin service does, and marks it as one that may need the admin
+/// role.
 pub(super) fn queue_config<'a>(request: &'a UpdateTaskQueueConfigRequest, _: &Tokens) -> Target<'a> {
     let Some(update) = &request.update_queue_concurrency_limit else {
         return Target::default();
@@ -211,7 +213,7 @@ pub(super) fn multi_operation<'a>(request: &'a ExecuteMultiOperationRequest, tok
     }
 }
 
-/// Has a start recorded if it would terminate a running workflow.
+/// Returns the ids to record if a start would terminate a running workflow. Other starts are not recorded.
 fn replaced<'a>(workflow_id: &str, conflict: WorkflowIdConflictPolicy, reuse: WorkflowIdReusePolicy) -> Target<'a> {
     if replaces(conflict, reuse) {
         audited([("workflow_id", workflow_id.to_owned())])
@@ -241,7 +243,8 @@ pub(super) fn patched_schedule<'a>(request: &'a PatchScheduleRequest, _: &Tokens
     overlapping(&request.schedule_id, None, request.patch.as_ref())
 }
 
-/// Has a call recorded if it tells a schedule to terminate its running workflows.
+/// Returns the ids to record if a call tells a schedule to terminate its running workflows. Other calls are not
+/// recorded.
 fn overlapping<'a>(id: &str, schedule: Option<&Schedule>, patch: Option<&SchedulePatch>) -> Target<'a> {
     let own = schedule.and_then(|schedule| Some(schedule.policies.as_ref()?.overlap_policy()));
     let trigger = patch.and_then(|patch| Some(patch.trigger_immediately.as_ref()?.overlap_policy()));
@@ -393,7 +396,8 @@ pub(super) fn target_address<'a>(request: &'a ExportNamespaceRequest, _: &Tokens
     Target::default().with_ids(request.target.iter().map(temporal_address))
 }
 
-/// An address with a password is refused, but the refusal is recorded too.
+/// Returns Temporal's address without any user name and password. An address with a password is refused, but the
+/// refused call is recorded too.
 fn temporal_address(endpoint: &TemporalEndpoint) -> (&'static str, String) {
     (
         "temporal_address",

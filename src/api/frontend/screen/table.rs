@@ -1,4 +1,5 @@
-//! Reads `fields.txt`, the decision about each request field. Its header describes the format.
+//! Reads `fields.txt`, which says for each request field whether the server honors, ignores or rejects it. The header
+//! of that file describes its format. `screen.rs` looks fields up in the result.
 
 use std::sync::LazyLock;
 
@@ -33,11 +34,11 @@ pub(super) struct Rule {
 pub(super) enum Treatment {
     /// It takes effect.
     Honored,
-    /// It informs the server, and the caller expects no effect.
+    /// It only informs the server, and the caller expects no effect.
     Hint,
     /// It has no effect, which does no harm but may surprise.
     Ignored,
-    /// Success would mislead the caller.
+    /// The call is rejected, because the field has no effect and success would mislead the caller.
     Rejected,
 }
 

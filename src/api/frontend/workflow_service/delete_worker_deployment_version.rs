@@ -15,6 +15,7 @@ pub async fn handle(
     request: DeleteWorkerDeploymentVersionRequest,
 ) -> Result<DeleteWorkerDeploymentVersionResponse> {
     let namespace = frontend.namespace(&request.namespace)?;
+    // Convert `deployment_version` to the form of the deprecated `version`, so that both pass the same validation.
     let text = request
         .deployment_version
         .map_or(request.version, |version| versioning::legacy_string(Some(&version)));

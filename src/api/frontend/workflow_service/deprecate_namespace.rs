@@ -12,7 +12,8 @@ pub async fn handle(
     request: DeprecateNamespaceRequest,
 ) -> Result<DeprecateNamespaceResponse> {
     let mut namespace = namespaces::copy(&frontend.namespace(&request.namespace)?.record)?;
-    // A repetition is sent too, because a cluster admin takes over a tenant's deprecation with it.
+    // Send the change even if the namespace is already deprecated. If a cluster admin repeats a tenant's deprecation,
+    // it becomes the admin's, and the tenant cannot override it.
     namespace.set_state(NamespaceState::Deprecated);
     frontend
         .metadata()

@@ -141,7 +141,8 @@ fn check_builds(request: &DescribeTaskQueueRequest) -> Result<()> {
     )))
 }
 
-/// Returns the queue's current and ramping version. The update time of a queue in no version is Go's zero time.
+/// Returns the queue's current and ramping version. For a queue that belongs to no version, the update time is Go's
+/// zero time, 1 January of the year 1.
 fn versioning_info(routing: Option<&QueueRouting>) -> TaskQueueVersioningInfo {
     const FIRST_DAY: Timestamp = Timestamp {
         seconds: -62_135_596_800,
@@ -171,8 +172,8 @@ fn versioning_info(routing: Option<&QueueRouting>) -> TaskQueueVersioningInfo {
     }
 }
 
-/// Describes a queue by deployment version or build id. A build id has no tasks, because the build id APIs are off,
-/// but it has the pollers that report it.
+/// Describes a queue by deployment version or build id. A plain build id has no tasks, because this server does not
+/// support versioning by build id, but it has the pollers that report it.
 async fn by_version(
     frontend: &Frontend,
     call: &Call,

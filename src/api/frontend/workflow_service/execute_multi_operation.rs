@@ -60,7 +60,8 @@ pub async fn handle(
             watch,
         )
         .await;
-    // The workflow may have started even if the update failed.
+    // The workflow may have started even if the update failed, so reactivate the version that it is pinned to in either
+    // case.
     frontend.reactivate(&namespace.record, pinned_to).await;
     outcome
 }

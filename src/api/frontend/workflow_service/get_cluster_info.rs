@@ -8,7 +8,7 @@ use crate::frontend::version::{self, CLIENTS};
 use crate::frontend::{Call, Frontend, Result, SERVER_VERSION};
 
 pub async fn handle(frontend: Frontend, _: Call, _: GetClusterInfoRequest) -> Result<GetClusterInfoResponse> {
-    // A node that has just joined has no metadata yet.
+    // A node that has just joined has no metadata yet, so wait for it.
     if !frontend.meta().is_initialized() {
         frontend.metadata().catch_up().await?;
     }
@@ -33,6 +33,7 @@ pub async fn handle(frontend: Frontend, _: Call, _: GetClusterInfoRequest) -> Re
         history_shard_count: i32::try_from(meta.shards().count()).unwrap_or(i32::MAX),
         persistence_store: store.clone(),
         visibility_store: store,
+        // Temporal's defaults for a single cluster. This server does not use failover versions.
         initial_failover_version: 1,
         failover_version_increment: 10,
     })

@@ -28,6 +28,7 @@ pub async fn handle(
         .then(|| frontend.acquire_wait_permit(&request.namespace))
         .transpose()?;
     let token = request.next_page_token;
+    // A client of a migrated namespace may still have a page token that Temporal issued. Convert it to ours.
     let moved = namespace
         .record
         .migration

@@ -12,6 +12,7 @@ pub async fn handle(
     _: Call,
     request: ListTaskQueuePartitionsRequest,
 ) -> Result<ListTaskQueuePartitionsResponse> {
+    // Check that the namespace is usable, and admit the call to it.
     frontend.namespace(&request.namespace)?;
     let queue = check::task_queue(request.task_queue.as_ref(), &frontend.settings().core)?;
     let whole = vec![TaskQueuePartitionMetadata {

@@ -36,7 +36,8 @@ pub async fn handle(frontend: Frontend, _: Call, request: ListWorkersRequest) ->
         .ok()
         .filter(|size| *size > 0)
         .unwrap_or(usize::MAX);
-    // Each worker counts twice, because its summary repeats most of its heartbeat.
+    // Limit the page by size too. Each worker counts twice, because the response has its heartbeat and a summary that
+    // repeats most of it.
     let size = size.min(rows_in_page(&matching, |worker| 2 * worker.encoded_len()));
     let has_more = matching.len() > size;
     matching.truncate(size);

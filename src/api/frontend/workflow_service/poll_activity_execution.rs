@@ -29,6 +29,7 @@ pub async fn handle(
         return Ok(response(now));
     }
     let _permit = frontend.acquire_wait_permit(&request.namespace)?;
+    // No run has more than `i64::MAX` transitions, so this waits until the activity closes or the poll expires.
     let end = match frontend.await_change(&entity, &now.run_id, i64::MAX, &call).await {
         Err(gone) if gone.code == code::NOT_FOUND => return Ok(deleted(now.run_id)),
         end => end?,

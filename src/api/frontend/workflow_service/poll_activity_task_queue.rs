@@ -38,7 +38,8 @@ pub async fn handle(
     waiting.poll.sends_heartbeats = frontend
         .workers()
         .has_heartbeat(&waiting.namespace.record.id, &waiting.poll.worker_instance_key);
-    // Brokers keep the poll, and a client chooses its headers.
+    // Shorten the SDK's name and version, because brokers keep the poll in memory, and a client can send headers of any
+    // length.
     let short = |text: &str| text.chars().take(SDK_CHARS_MAX).collect();
     let sdk_name = short(&call.client_name);
     let sdk_version = short(&call.client_version);

@@ -28,20 +28,23 @@ pub async fn handle(
         ..DescribeNexusOperationExecutionRequest::default()
     };
     loop {
-        let now = frontend
+        let description = frontend
             .describe_operation(&entity, describe.clone(), call.work_deadline())
             .await?;
-        // An empty run id means the run that was current at first.
-        describe.run_id.clone_from(&now.run_id);
-        let transitions = now.info.as_ref().map_or(0, |info| info.state_transition_count);
-        if let Some(response) = response_at(stage, now) {
+        // An empty run id means the run that was current at the first read, so stay with that run.
+        describe.run_id.clone_from(&description.run_id);
+        let transitions = description.info.as_ref().map_or(0, |info| info.state_transition_count);
+        if let Some(response) = response_at(stage, description) {
             return Ok(response);
         }
+        // Wait for any change, or with `i64::MAX`, which no run's transitions exceed, only for the close.
         let after = if stage == Stage::Started { transitions } else { i64::MAX };
         let _permit = frontend.acquire_wait_permit(&request.namespace)?;
         match frontend.await_change(&entity, &describe.run_id, after, &call).await {
             Err(gone) if gone.code == code::NOT_FOUND => return Ok(deleted(describe.run_id)),
             Err(rejection) => return Err(rejection),
+            // For a standalone operation, `next_event_id` holds the number of transitions. Here the long poll has
+            // expired before the awaited change, and an empty response tells the client to poll again.
             Ok(end) if end.running && end.next_event_id <= after => {
                 return Ok(PollNexusOperationExecutionResponse::default());
             }
@@ -53,16 +56,16 @@ pub async fn handle(
 /// Returns the response if the operation has reached `wanted`. An unspecified stage means the close.
 fn response_at(
     wanted: Stage,
-    now: DescribeNexusOperationExecutionResponse,
+    description: DescribeNexusOperationExecutionResponse,
 ) -> Option<PollNexusOperationExecutionResponse> {
-    let info = now.info?;
+    let info = description.info?;
     let reached = match (info.close_time, info.state(), wanted) {
         (Some(_), ..) => Stage::Closed,
         (None, PendingNexusOperationState::Started, Stage::Started) => Stage::Started,
         (None, ..) => return None,
     };
     Some(PollNexusOperationExecutionResponse {
-        run_id: now.run_id,
+        run_id: description.run_id,
         wait_stage: reached.into(),
         operation_token: info.operation_token,
         propagated_nexus_serialization_context: Some(PropagatedSerializationContext {
@@ -70,7 +73,7 @@ fn response_at(
             service: info.service,
             operation: info.operation,
         }),
-        outcome: now.outcome.map(|outcome| match outcome {
+        outcome: description.outcome.map(|outcome| match outcome {
             described::Outcome::Result(result) => Outcome::Result(result),
             described::Outcome::Failure(failure) => Outcome::Failure(failure),
         }),

@@ -14,7 +14,8 @@ pub async fn handle(
     call: Call,
     request: PollNexusTaskQueueRequest,
 ) -> Result<PollNexusTaskQueueResponse> {
-    // A control queue belongs to one process, so its commands are not routed by version.
+    // A control queue, on which a worker receives commands, belongs to one process. Its tasks are therefore not routed
+    // by deployment version.
     let is_control = request
         .task_queue
         .as_ref()

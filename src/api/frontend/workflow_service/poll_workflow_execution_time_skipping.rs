@@ -1,4 +1,5 @@
-//! `PollWorkflowExecutionTimeSkipping` waits until a fast-forward has completed, or no longer can.
+//! `PollWorkflowExecutionTimeSkipping` waits until a fast-forward has completed, or no longer can. A *fast-forward* is
+//! a request that a workflow skip its time ahead to a target time.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use tokio::time::Instant;
 use crate::frontend::history::HistorySource;
 use crate::frontend::{Call, Frontend, Result, check, entity_id};
 
-/// Longest wait between two reads. Each change adds an event, but a buffered event does not end a wait on the history.
+/// Longest wait between two reads of the fast-forward's state. Each change of that state adds an event, which normally
+/// ends the wait on the history. A buffered event does not, so the state is also read at this interval.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of a poll, and the reason if the fast-forward failed.

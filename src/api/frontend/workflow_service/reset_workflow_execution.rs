@@ -41,6 +41,7 @@ pub async fn handle(
         let requested = update.workflow_execution_options.as_ref()?.versioning_override.as_ref();
         frontend.version_to_reactivate(&namespace.record, requested)
     });
+    // The new run resends unanswered requests to other namespaces only if the caller may write to all of them.
     let is_cluster_writer = call
         .claims
         .as_ref()

@@ -32,7 +32,8 @@ pub async fn handle(
     Ok(RespondNexusTaskCompletedResponse {})
 }
 
-/// Checks the reply to a start. The size of a result is for the caller to judge, because its limits apply.
+/// Checks the reply to a start. The size of a result is not checked here, because the limits of the operation's caller
+/// apply to it.
 #[expect(deprecated, reason = "older SDKs report an operation's failure in this form")]
 fn check_start(started: Option<&Variant>, settings: &Settings) -> Result<()> {
     match started {

@@ -17,6 +17,7 @@ pub async fn handle(
     request: RespondNexusTaskFailedRequest,
 ) -> Result<RespondNexusTaskFailedResponse> {
     let token: NexusTaskToken = frontend.open_task(&request.task_token, &request.namespace)?;
+    // Check that the token belongs to the request's namespace, and admit the call to that namespace.
     frontend.token_namespace(&token.namespace_id, &request.namespace)?;
     frontend
         .dispatcher()
@@ -25,7 +26,7 @@ pub async fn handle(
     Ok(RespondNexusTaskFailedResponse {})
 }
 
-/// Validates the error. If the request has both forms, the older one is used, as in Temporal.
+/// Validates the error. If the request sets both the deprecated `error` and `failure`, `error` is used, as in Temporal.
 #[expect(deprecated, reason = "older SDKs report a handler error in this form")]
 fn outcome(request: RespondNexusTaskFailedRequest) -> Result<Outcome> {
     check_failure_details(request.error.as_ref().and_then(|error| error.failure.as_ref()))?;

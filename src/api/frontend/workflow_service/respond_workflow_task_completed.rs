@@ -38,13 +38,15 @@ pub async fn handle(
     }
     request.worker_control_task_queue =
         frontend.control_queue(&namespace.record.name, request.worker_control_task_queue)?;
-    // Start no eager activities while a member is shutting down. If the shard loses its quorum, this call may commit
-    // without the worker getting the response, and the worker would never receive the activities that it started.
+    // Start no eager activities while a member is shutting down, or while a migration has paused activities. If the
+    // shard loses its quorum in a shutdown, this call may commit without the worker getting the response, and the
+    // worker would never receive the activities that it started.
     let is_exporting = namespace.record.migration_phase().pauses_activities();
     if !call.supports_eager_activities || frontend.dispatcher().is_member_departing() || is_exporting {
         request.commands.iter_mut().for_each(without_eager_start);
     }
-    // The shard takes an instance key to mean that the worker's heartbeats will show its eager activities.
+    // The shard takes an instance key to mean that the worker's heartbeats will show its eager activities. So clear the
+    // key of a worker that sends no heartbeats.
     if !frontend
         .workers()
         .has_heartbeat(&namespace.record.id, &request.worker_instance_key)

@@ -14,7 +14,8 @@ pub async fn handle(
     frontend.check_request_id(&request.request_id)?;
     check::annotate_types(request.search_attributes.as_mut(), &namespace.record);
     schedules::annotate_types(request.schedule.as_mut(), &namespace.record);
-    // A client sends back the state that it has read, which may have been in Temporal during a cutover.
+    // A client sends back the schedule that it has read. If it read that from Temporal during a migration's cutover,
+    // the schedule has the cutover's temporary changes, so remove them.
     if let Some(schedule) = &mut request.schedule {
         undo_cutover_changes(schedule);
     }

@@ -71,7 +71,7 @@ fn check_concurrency_limit(request: &UpdateTaskQueueConfigRequest) -> Result<()>
         return Ok(());
     };
     let invalid = |text: String| Err(reply::invalid_argument(text));
-    // The CLI prints both.
+    // The CLI prints the reason and the identity, so neither may have control characters.
     if update.reason.len() > REASON_MAX
         || [&update.reason, &request.identity]
             .iter()

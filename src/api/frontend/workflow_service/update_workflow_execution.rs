@@ -21,6 +21,7 @@ pub async fn handle(
             .workflows()
             .update_workflow(&entity, request, call.work_deadline())
     };
+    // Follows the update's stage during the wait, so that an interrupted call can still report it.
     let watch = frontend.watch_update(&call, &entity, update_ref(&request), None);
     frontend
         .wait_for_update(&call, request, update, |request| request.wait_policy = no_wait(), watch)

@@ -1,4 +1,6 @@
-//! Converts the JSON body of a request to an encoded message.
+//! Converts the JSON body of a request to an encoded protobuf message, for `http/api.rs`. A payload may be in
+//! *shorthand*: a plain JSON value, instead of an object with `metadata` and `data`. A *leaf* is a field that
+//! `prost-reflect` converts, because it contains no message of Temporal's.
 
 use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::common::v1::Payload;
@@ -45,6 +47,7 @@ pub(in crate::http) fn decode(
         has_shorthand,
         depth: 0,
         scanned_bytes: 0,
+        // A raised limit for requests raises this one too, so that the largest body can be 16 levels deep.
         scanned_bytes_max: SCANNED_BYTES_MAX.max(16 * bytes_max),
         payload_bytes_left: bytes_max,
     }

@@ -1,4 +1,6 @@
-//! Converts an encoded message to the JSON body of a response.
+//! Converts an encoded protobuf message to the JSON body of a response, for `http/api.rs`. A payload may be written in
+//! *shorthand*: as a plain JSON value, instead of an object with `metadata` and `data`. This module *walks* the fields
+//! that may contain payloads, and leaves the other fields, the *leaves*, to `prost-reflect`.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -71,7 +73,8 @@ impl Output {
                 }
             }
             PAYLOADS if self.has_shorthand => {
-                // A single payload without a shorthand makes the list an object.
+                // Write the list as a plain array only if every payload has a shorthand. Otherwise it is an ordinary
+                // object.
                 let payloads = Fields::of(message, encoded)?.walked.into_values().flatten();
                 if let Some(list) = payloads.map(shorthand).collect::<Option<Vec<_>>>() {
                     return self.enclose(["[", "]"], list, |output, json| output.push(&json));
@@ -248,7 +251,8 @@ fn shorthand(encoded: &[u8]) -> Option<String> {
     let metadata = |key: &str| str::from_utf8(payload.metadata.get(key)?).ok();
     let json = || Json::parse(&payload.data).ok();
     match (metadata(ENCODING)?, payload.metadata.len()) {
-        // Temporal spells out a null payload, even in a list that is otherwise shorthand.
+        // Temporal spells out a null payload, even in a list that is otherwise shorthand. The base64 text is
+        // `binary/null`.
         (NULL, 1) => Some(r#"{"metadata":{"encoding":"YmluYXJ5L251bGw="}}"#.into()),
         (PLAIN_JSON, 1) => Some(json()?.text().to_owned()),
         (PROTOBUF_JSON, 2) => {

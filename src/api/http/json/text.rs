@@ -1,4 +1,5 @@
 //! Gives access to the parts of a JSON document as text. `serde_json` validates it, and finds where each part ends.
+//! `decode.rs` and `encode.rs` use this to copy a payload's JSON unchanged.
 
 use serde::de::IgnoredAny;
 use serde_json::Deserializer;
@@ -16,6 +17,7 @@ impl<'a> Json<'a> {
         let text = str::from_utf8(bytes).map_err(|error| format!("invalid JSON: {error}"))?;
         match serde_json::from_str::<IgnoredAny>(text) {
             Ok(_) => Ok(Self(text.trim_ascii())),
+            // The document is empty or truncated. This is not a syntax error at some position, so none is reported.
             Err(error) if error.is_eof() => Err("unexpected EOF".into()),
             Err(error) => Err(format!("invalid JSON: {error}")),
         }

@@ -1,7 +1,9 @@
 //! The steps of an archival round that check what the archive already contains.
 //!
 //! Before an expired run is purged from the cluster, the round checks that its archived copy is still intact. Before a
-//! run is uploaded late, the round checks that no operator has deleted it from the archive in the meantime.
+//! run is uploaded late, the round checks that no operator has deleted it from the archive in the meantime. A run is
+//! *expired* once its retention has ended. A *tombstone* is the object that marks a run as deleted from the archive. A
+//! run is *delayed* if it must wait for a later round, because the store has failed.
 //!
 //! # Contract
 //! An expired run's history or visibility record counts as archived only if it can be read back intact now, or if an
@@ -17,8 +19,9 @@ use futures::{StreamExt, stream};
 use super::{Candidate, RECORDS_BYTES, Round, UPLOADS_MAX};
 use crate::Archive;
 
-/// A run that has been due for this many nanoseconds may have been uploaded and deleted already: by a round that failed
-/// later, or by the cluster that this one was restored from. Other runs save the request.
+/// A run that has been due for this many nanoseconds may already have been uploaded, by a round that later failed or by
+/// the cluster whose backup was restored. An operator may then have deleted it from the archive, so the round looks for
+/// a tombstone first. More recent runs skip this request.
 const LATE: UnixNanos = 2_000_000_000;
 /// Concurrent lookups of tombstones. Unlike uploads they hold no data, and every run of a backlog needs one.
 const LOOKUPS_MAX: usize = 4 * UPLOADS_MAX;
@@ -69,7 +72,7 @@ impl Round<'_> {
     }
 
     /// Returns whether the round has used the namespace's current URIs, states and retention. If not, its expired runs
-    /// are left to the next sweep.
+    /// are not purged now, and are left to the shard's next search for expired runs.
     pub(super) async fn may_purge(&self) -> bool {
         let metadata = &self.archiver.ctx.metadata;
         let version = || {
@@ -103,13 +106,15 @@ impl Round<'_> {
         checked
     }
 
-    /// Also returns whether the archive has lost the history.
+    /// Checks the archived history of an expired run. Returns the run and whether the archive has lost its history, or
+    /// `None` if the run is delayed.
     async fn check_history(&self, archive: &Archive, mut candidate: Candidate) -> Option<(Candidate, bool)> {
         let _memory = self
             .archiver
             .reserve(&self.namespace.history_archival_uri, candidate.closed.history_bytes)
             .await;
         if self.is_delayed() {
+            // The round has already recorded an error, so no new one is given.
             self.delay(&candidate.run, "");
             return None;
         }
@@ -152,7 +157,7 @@ impl Round<'_> {
                     candidate.closed.archived.visibility = is_intact;
                 }
                 if !is_intact {
-                    // The archive may have lost the description too.
+                    // The archive may have lost the namespace's description too, so write it again.
                     self.archiver.forget_description(&self.namespace.id);
                 }
             }
@@ -175,6 +180,7 @@ impl Round<'_> {
         let archive = &archive;
         let check = |mut candidate: Candidate| async move {
             if self.is_delayed() {
+                // The round has already recorded an error, so no new one is given.
                 self.delay(&candidate.run, "");
                 return None;
             }

@@ -312,7 +312,7 @@ pub(super) const METRICS: &[Metric] = &[
     histogram(
         "peer_round_trip_latency",
         FineSeconds,
-        "Seconds until the peer responded to a heartbeat, pulse or vote.",
+        "Seconds until the peer responded to a heartbeat, a vote or a pulse, which is the heartbeat of idle groups.",
     )
     .by(&["peer"])
     .transient(),

@@ -51,7 +51,7 @@ pub(super) const METRICS: &[Metric] = &[
     gauge("task_queues", "Task queues whose broker is on this node."),
     counter(
         "task_queue_offers_not_held",
-        "Tasks that a broker could not hold, because the node was at a limit.",
+        "Offers of tasks that a broker dropped, because the node was at a limit. The shards keep the tasks.",
     ),
     counter(
         "task_queue_offers_missed",
@@ -67,11 +67,11 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     counter(
         "task_queue_polls_rejected",
-        "Polls that were rejected because too many were waiting.",
+        "Polls that were rejected because too many were waiting, or too many task queues were being polled.",
     ),
     counter(
         "task_queue_polls_withdrawn",
-        "Polls that a broker returned to the node that holds them.",
+        "Idle polls of sticky queues that a broker ended with an empty response, to free their pollers.",
     ),
     counter(
         "task_undos_failed",

@@ -1,4 +1,4 @@
-//! Metrics of workflows, activities and schedules. Only a shard's leader counts, so sum them over all nodes.
+//! Metrics of workflows, activities and schedules. Only a shard's leader records them, so sum them over all nodes.
 
 use super::Buckets::{Bytes, Count, Seconds};
 use super::{Metric, counter, histogram};

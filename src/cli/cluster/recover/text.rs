@@ -167,7 +167,7 @@ fn corrections(corrections: &Corrections) -> Vec<String> {
     let mut rows = table(&["NAMESPACE", "WORKFLOW", "MISMATCH"]);
     for finding in corrections.workflows.iter().take(FINDINGS_SHOWN) {
         let cells = [&finding.namespace, &finding.workflow_id, &mismatch(finding)];
-        // Ids come from clients, and must not control the terminal.
+        // Ids come from clients, so escape them to keep control characters from reaching the terminal.
         rows.add_row(cells.map(|cell| cell.escape_debug().to_string()));
     }
     parts.push(format!("Workflows that do not match each other:\n{}", rows.trim_fmt()));

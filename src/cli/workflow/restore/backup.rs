@@ -48,7 +48,7 @@ async fn restore(args: &Args, repository: &Repository, point: &PointRef, observe
     let meta = groups
         .iter()
         .find(|group| group.group_id() == META_GROUP)
-        .context("the point has no metadata")?;
+        .context("the restore point does not contain the cluster's metadata")?;
     let rows = download.load(meta, Arc::new(|_| ())).await?;
     let view = MetaView::load(&*rows, 0)?;
     let name = args.destination.source_namespace()?;
@@ -84,6 +84,7 @@ async fn restore(args: &Args, repository: &Repository, point: &PointRef, observe
             observer,
         )
         .await?;
+    // A namespace that the restore has created is held, so nothing runs in it until `finish`.
     let is_new = args.all && restorer.is_held();
     if is_new {
         restorer.restore_settings(&view).await?;

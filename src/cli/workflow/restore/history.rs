@@ -18,11 +18,14 @@ pub(super) async fn run(args: &Args, observer: Observer<'_>) -> anyhow::Result<(
         args.workflow_id.len() <= 1,
         "--from-history takes only one --workflow-id"
     );
-    // Each file is read twice, so that only one is in memory, and a bad one is found before anything is written.
+    // Each file is read twice, so that only one file is in memory at a time, and a bad file is found before anything is
+    // written.
     let name = args.destination.source_namespace()?;
     let started = args.from_history.iter().map(|path| {
         let run = read(path)?;
-        // A history does not name its own namespace. A copy that kept these references would act on the originals.
+        // A history does not name its own namespace. If its parent or a child is in another namespace than the
+        // destination, that may be where the run comes from, and a restored run that kept these references would act on
+        // the original workflows. So ask for the source namespace.
         if args.destination.source_namespace.is_none()
             && let Some(other) = run.family_namespaces().find(|namespace| *namespace != name)
         {
@@ -35,12 +38,14 @@ pub(super) async fn run(args: &Args, observer: Observer<'_>) -> anyhow::Result<(
         Ok((Reverse(run.start_time()), path))
     });
     let mut files = started.collect::<anyhow::Result<Vec<_>>>()?;
+    // Restore the youngest runs first, so that children exist before their parents.
     files.sort();
     let restorer = args
         .destination
         .open(
             Origin {
                 name: &name,
+                // A history file does not have the id of its namespace.
                 id: "",
                 settings: None,
             },

@@ -27,7 +27,7 @@ use crate::task_queue::Scope;
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 const BACKUP: &str = "With --from-backup";
 const ARCHIVE: &str = "With --from-archive";
-/// The sources with which the flags for a backup conflict.
+/// The source flags other than `--from-backup`. The flags that apply only to a backup conflict with them.
 const NOT_BACKUP: [&str; 2] = ["from_archive", "from_history"];
 const NOT_ARCHIVE: [&str; 2] = ["from_backup", "from_history"];
 
@@ -89,7 +89,7 @@ pub(crate) struct Args {
     )]
     #[arg(conflicts_with_all = NOT_ARCHIVE, help_heading = ARCHIVE)]
     query: Option<String>,
-    /// The namespace's visibility archival URI, if it differs from that of its histories.
+    /// The namespace's visibility archival URI, if it differs from its history archival URI.
     #[arg(long, value_name = "URI", conflicts_with_all = NOT_ARCHIVE, help_heading = ARCHIVE)]
     visibility_from: Option<String>,
     /// The file with the keys that the archive is encrypted with.

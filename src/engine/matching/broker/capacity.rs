@@ -1,5 +1,8 @@
 //! Limits the number of task queues on a broker.
 //!
+//! The brokers call this module whenever a poll or an offer names a queue that they do not *hold*, meaning that they
+//! have no state for it. `memory.rs` limits the queues' size, and *displaces* (removes) queues to free memory.
+//!
 //! # Contract
 //! | At the limit, for a new queue | Result |
 //! |---|---|
@@ -7,7 +10,7 @@
 //! | A poll arrives | Queues without polls are evicted. If there are none, the poll is rejected |
 //!
 //! The limit therefore never loses or delays a backlog. Every namespace has a reserve of queues that other namespaces
-//! cannot use up.
+//! cannot use up. Start queues are exempt from the limit.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -23,7 +26,8 @@ use super::{Brokers, IDLE_RETENTION, Queue, config_of};
 const EVICTION_BATCH: usize = 2_048;
 /// Pause before a namespace is scanned again after an eviction that found less than a full batch.
 const EVICTION_PAUSE: Duration = Duration::from_millis(250);
-/// For how long after losing a queue to the memory limit a namespace gets none back by repeated offers.
+/// After a namespace loses a queue to the memory limit, offers without new tasks recreate none of its queues for this
+/// long.
 const DISPLACED_TIME: Duration = Duration::from_secs(60);
 
 /// The limits on the number of queues, and the current counts.
@@ -44,8 +48,9 @@ pub(super) struct Capacity {
 #[derive(Debug, Default)]
 struct Usage {
     queues: usize,
+    /// The namespace is not scanned for evictable queues before this time.
     evict_after: Option<Instant>,
-    /// When one of its queues was last removed to free memory.
+    /// When one of the namespace's queues was last removed to free memory.
     displaced_at: Option<Instant>,
 }
 
@@ -89,12 +94,13 @@ impl Brokers {
     /// Returns the queue for modification, creating it if needed. Returns `None` if there is no capacity for it.
     pub(super) fn queue(&mut self, key: &QueueKey, now: Instant) -> Option<&mut Queue> {
         if !self.queues.contains_key(key) {
-            // No poll would make room for a start queue.
+            // Only polls evict other queues, and nobody polls a start queue. So a start queue is created even beyond
+            // the limit.
             if !self.has_capacity(&key.namespace_id) && key.kind() != TaskKind::StartQueue {
                 return None;
             }
             let mut queue = Queue::new(now);
-            queue.lacks_offers = self
+            queue.is_missing_offers = self
                 .capacity
                 .overflowed
                 .is_some_and(|at| now.duration_since(at) < IDLE_RETENTION);
@@ -161,7 +167,8 @@ impl Brokers {
         }
     }
 
-    /// Returns whether the queue is not held, and its namespace has recently lost queues to memory that is still short.
+    /// Returns whether creating the queue `key` would probably evict others: the queue is not held, its namespace has
+    /// recently lost a queue to the memory limit, and memory is still short.
     pub(super) fn would_displace_others(&self, key: &QueueKey, now: Instant) -> bool {
         let share = self.share.lock();
         let displaced_at = self
@@ -170,7 +177,8 @@ impl Brokers {
             .get(&key.namespace_id)
             .and_then(|usage| usage.displaced_at);
         displaced_at.is_some_and(|at| now.saturating_duration_since(at) < DISPLACED_TIME)
-            // This is less than what an eviction leaves.
+            // An eviction frees memory down to three quarters of the limit, so with two thirds, memory still counts as
+            // short after it.
             && share.bytes() > share.limit() / 3 * 2
             && !self.queues.contains_key(key)
             && key.kind() != TaskKind::StartQueue
@@ -184,7 +192,8 @@ impl Brokers {
         self.remove(key);
     }
 
-    /// Returns when a queue of the namespace was last removed to free memory, together with its pollers.
+    /// Returns when a queue of the namespace was last removed to free memory. The broker forgot that queue's pollers
+    /// too.
     pub fn displaced_at(&self, namespace_id: &str) -> Option<Instant> {
         self.capacity.namespaces.get(namespace_id)?.displaced_at
     }

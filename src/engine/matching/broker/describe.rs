@@ -1,5 +1,8 @@
 //! Describes a task queue: its pollers, its backlog, and its add and dispatch rates.
 //!
+//! This serves `DescribeTaskQueue` and the backlog gauges. The broker *holds* only the tasks that shards have offered,
+//! so the counts come from the backlog reports in the shards' offers.
+//!
 //! # Contract
 //! The statistics of a deployment version cover the tasks that are routed to that version. Nexus tasks are reported to
 //! the broker without a target version, so each version is assigned its routing percentage of them. The share is
@@ -24,7 +27,8 @@ use crate::matching::scaling::Meter;
 
 /// The default priority. Its statistics are always reported, even without tasks.
 pub const LEVEL_DEFAULT: u32 = 3;
-/// Stands for the version of the tasks that are reported without their target. No version has this name.
+/// Used in place of a version for tasks that are reported without the version that they go to. No real version has this
+/// name.
 pub(super) const UNPINNED: &str = RAMPING_KEY;
 /// The rate, in tasks per second, that is reported when there is no limit.
 const RATE_MAX: f64 = 100_000.0;
@@ -69,7 +73,8 @@ impl Brokers {
             if queue.is_private || !(lists_idle || queue.has_tasks()) {
                 return None;
             }
-            // As in `waiting`, the reports are out of date if the broker holds no tasks.
+            // If the broker holds no tasks, the shards' reports are out of date, so report an empty backlog, as
+            // `waiting` does.
             if !queue.has_tasks() {
                 return Some((key.clone(), 0, Duration::ZERO));
             }
@@ -101,7 +106,8 @@ impl Backlog {
         }
     }
 
-    /// Subtracts a claimed task of `level`, unless it still waits or its shard reports that it is gone.
+    /// Subtracts a claimed task of `level` from the reported count, if the task has started. A stale task is subtracted
+    /// too, except where the shard itself reports tasks that vanish (`is_by_target`).
     pub(super) fn subtract(&mut self, task: &OfferedTask, level: &LevelKey, outcome: Outcome) {
         let backlog = match (self.is_by_target, outcome) {
             (true, Outcome::Started) => self.levels.get_mut(level),
@@ -217,7 +223,7 @@ impl Queue {
         let mut age = 0;
         for ((version, _), (all, level_age)) in levels {
             let share = all as f64 * f64::from(percentage(filter, version)) / 100.0;
-            // Unversioned workers get what the versions leave.
+            // The versions' shares are rounded up, so the share of unversioned workers is rounded down.
             let is_unversioned = filter.is_some_and(|filter| filter.version.is_empty());
             let own = if is_unversioned { share.floor() } else { share.ceil() } as u64;
             count += own;

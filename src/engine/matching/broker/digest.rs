@@ -48,13 +48,15 @@ impl TaskIdentity<'_> {
 }
 
 impl Queue {
-    /// Drops the tasks that a shard on `node` no longer offers. Returns whether all listed tasks are held or claimed.
+    /// Drops the tasks that a shard on `node` no longer offers. Returns whether the broker has every task in `digest`,
+    /// either waiting or with a claim in flight.
     pub(super) fn apply_digest(&mut self, node: u64, group_id: u64, digest: &[u64], now: Instant) -> bool {
         let mut missing: BTreeSet<u64> = digest.iter().copied().collect();
         for (version, pool) in &mut self.pools {
             let before = missing.len();
             pool.tasks.retain(|offered| {
-                // An offer from another node is left alone, because either node may be a former leader.
+                // An offer from another node is left alone, because either node may be a former leader. So are queries,
+                // which have a nonzero `query_id` and are in no digest.
                 let is_covered = (offered.node, offered.group_id, offered.task.query_id) == (node, group_id, 0);
                 !is_covered || missing.remove(&TaskOrder::of(&offered.task).fingerprint(version))
             });

@@ -1,5 +1,7 @@
 //! The hints that a worker receives with a task: the backlog size, and whether to add or remove pollers.
 //!
+//! The broker computes them for each match (`queue.rs`).
+//!
 //! # Contract
 //! A hint may be out of date by the time it arrives, and an outdated hint must not stall the worker. For a normal queue
 //! there is no such risk: SDKs ignore its backlog, and always keep at least one poller per queue.
@@ -67,8 +69,9 @@ impl Queue {
             waited: now.saturating_duration_since(since),
             has_backlog: backlog > 0,
             backlog_age,
-            // The rates cover all versions, so with several of them they count only if this one has a backlog. They
-            // also cover the tasks that a concurrency limit throttles.
+            // Tasks outpace dispatch if they arrive over 20 % faster. The rates cover all versions, so with several
+            // versions they count only if this task's version has a backlog. They also include the tasks that a
+            // concurrency limit throttles, so they are ignored under such a limit.
             outpaced: count(|throughput| &throughput.added) * 5 > dispatched * 6
                 && (self.pools.len() == 1 || backlog > 0)
                 && limiter.is_none(),
@@ -93,6 +96,7 @@ impl Queue {
     /// unless an existing timer fires by then.
     pub(super) fn withdraw_polls(&mut self, withdrawn: &mut Vec<(u64, u64)>, now: Instant) -> Option<Duration> {
         if self.withdrawal_due()? <= now {
+            // The polls of a sticky queue are all in the pool with the empty name.
             let polls = &mut self.pools.get_mut("")?.polls;
             let count = polls.len().div_ceil(2);
             withdrawn.extend(
@@ -106,6 +110,7 @@ impl Queue {
         self.set_timer(self.withdrawal_due()?.saturating_duration_since(now), now)
     }
 
+    /// Returns when the next withdrawal is due. The polls of a sticky queue are all in the pool with the empty name.
     fn withdrawal_due(&self) -> Option<Instant> {
         let Withdrawal { after, pause } = self.withdrawal?;
         Some(after.max(self.pools.get("")?.polls.first()?.since) + pause)

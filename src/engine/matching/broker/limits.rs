@@ -1,5 +1,8 @@
 //! Applies concurrency limits to the brokers' queues. Each limited queue on this node has a *limiter*, which counts its
 //! running tasks and decides whether another may start. `matching::limiter` describes the protocol.
+//!
+//! `matching/limits.rs` calls these methods. A *ballot* orders competing limiters, like a Raft term. In a *recount*, a
+//! shard reports all its permits again.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +25,8 @@ use crate::metadata::concurrency::ConcurrencyLimits;
 pub(super) struct Limiters {
     limits: ConcurrencyLimits,
     by_queue: BTreeMap<LimitedQueue, Mutex<Limiter>>,
-    /// The highest term of any dropped limiter. A ballot must not be used twice.
+    /// The highest ballot term that any limiter on this node has had. A new limiter gets a higher term, because a
+    /// ballot must not be used twice.
     term: u64,
 }
 
@@ -123,12 +127,13 @@ impl Brokers {
             return (Vec::new(), false);
         };
 
-        // A key is counted for its shard and for the queue.
+        // The limiter stores each key's count twice: for the reporting shard, and in the sum for the queue.
         self.share
             .lock()
             .grow((2 * report.running.len() + report.spilled.len()) * COUNT_BYTES);
 
-        // The queue stays locked until the limiter knows of the dropped tasks, or later ones could overtake them.
+        // Keep the queue locked until the limiter knows which tasks were spilled. Otherwise, later tasks of the same
+        // fairness key could be dispatched before them.
         let mut queue = self.lock(&key);
         if let Some(queue) = &mut queue {
             queue.drop_spilled(&report);
@@ -217,8 +222,11 @@ impl Brokers {
     }
 }
 
-/// Counts the keys at their limit, given the permits of each key that has any. `waiting` may repeat keys. The gauges
-/// need this every second, so it collects only keys with a limit of 0, and reads `waiting` only if that is the default.
+/// Counts the fairness keys that are at their limit. `running` gives the number of permits of each key that has any.
+/// `waiting` gives the keys of the waiting tasks, and may repeat keys.
+///
+/// A key without permits is at its limit only if that limit is 0. The gauges call this every second, so it collects
+/// only those keys, and reads `waiting` only if the default limit is 0.
 pub(super) fn keys_at_limit<'a>(
     limit: &'a ConcurrencyLimit,
     running: impl Iterator<Item = (&'a str, u32)>,

@@ -1,4 +1,5 @@
-//! Lists the queues that workers have polled recently.
+//! Adds the queues that workers have polled recently to a page of a namespace's task queues (`matching/listing.rs`).
+//! `Queues::list` calls it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use super::{Brokers, IDLE_RETENTION, REGISTRATION_TIME};
 use crate::matching::{Listing, sum_of_loads};
 
 impl Brokers {
-    /// Adds the pollers of the queues that workers share.
+    /// Adds the pollers of each queue to `listing`, except for the queues of a single worker, such as sticky queues.
     pub fn list_pollers(&self, listing: &mut Listing, wall: UnixNanos) {
         for (key, queue) in &self.queues {
             let Some(queue) = listing

@@ -1,16 +1,20 @@
 //! Keeps the brokers within their account of the memory budget.
 //!
+//! `Queues` reserves memory here before it adds a poll or an offer. Each addition reserves an upper bound, and when
+//! those add up to enough, all queues are *measured* again (see [`CacheShare`]). A queue is *held* if the broker has
+//! state for it.
+//!
 //! # Contract
 //! When the brokers exceed their limit, the least recently used queues of the namespace that uses the most memory are
-//! evicted. A queue with a waiting poll or a claim in flight is not evicted, but keeps only its most
-//! urgent tasks. In both cases, its next poll makes the broker request the dropped tasks from the shards again.
+//! evicted. A queue with a waiting poll or a claim in flight is not evicted, but keeps only its most urgent tasks. In
+//! both cases, the queue's next poll makes the broker request the dropped tasks from the shards again.
 //!
 //! For a while after an eviction, an offer without new tasks does not recreate any queue of that namespace. Shards
 //! periodically confirm all their offers, so queues that do not fit would otherwise keep evicting each other.
 //!
 //! The limiter of a concurrency limit is never evicted. Its memory is charged to its queue, so other queues of the same
-//! namespace are evicted instead. Limiters are charged at most half of the account, because otherwise no memory would
-//! be left for the tasks of their queues.
+//! namespace are evicted instead. When deciding whether to evict, limiters count for at most half of the account,
+//! because otherwise no memory would be left for the tasks of their queues.
 //!
 //! Waiting polls are not counted here, because they are charged on the node that their worker called.
 
@@ -25,7 +29,7 @@ use tokio::time::Instant;
 
 use super::{Brokers, Offered, Pool, Queue, Throughput};
 
-/// Size of a queue's entry in a table that may be half empty, plus the first nodes of its trees.
+/// Size of a queue's entry, doubled because the table may be half empty, plus the first nodes of the queue's B-trees.
 const QUEUE_BYTES: usize = 2 * size_of::<(QueueKey, Mutex<Queue>)>() + 1_024;
 /// Overhead of a priority or a fairness key, which is mostly the first node of its tree.
 const BRANCH_BYTES: usize = 1_024;
@@ -101,7 +105,7 @@ impl Brokers {
             if queue.has_polls() {
                 polled.push(key.clone());
             } else {
-                queue.lacks_offers = true;
+                queue.is_missing_offers = true;
             }
         }
         polled
@@ -169,7 +173,7 @@ impl Brokers {
             return self.displace(key, now);
         };
         for pool in queue.pools.values_mut() {
-            queue.lacks_offers |= pool.tasks.truncate(TASKS_KEPT);
+            queue.is_missing_offers |= pool.tasks.truncate(TASKS_KEPT);
         }
         // Live pollers are listed again by their next registration.
         queue.pollers = Default::default();
@@ -200,8 +204,8 @@ impl Queue {
     }
 }
 
-/// Returns whether an offer reports a backlog to which no task was added, as the periodic ones do. An offer of
-/// sticky tasks never counts, because only the broker can find out that their worker is gone.
+/// Returns whether an offer reports a backlog to which no task was added, as the periodic ones do. An offer of sticky
+/// tasks never counts as repeated, so that it is not dropped: only the broker can find out that their worker is gone.
 fn is_repeated(offer: &Offer) -> bool {
     let pinned = offer.version_backlogs.iter().filter_map(|level| level.backlog.as_ref());
     offer.backlog.values().chain(pinned).map(|level| level.added).max() == Some(0)

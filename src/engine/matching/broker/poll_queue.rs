@@ -1,4 +1,5 @@
-//! The waiting polls of one task queue, in arrival order.
+//! The polls that wait at a broker for one deployment version of a task queue, in arrival order. Each `Pool` has one
+//! such queue.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -13,8 +14,8 @@ pub(super) struct Waiting {
     pub until: Instant,
 }
 
-/// A FIFO queue of polls with constant-time lookup by id. Thousands may wait, and all are re-registered every few
-/// seconds.
+/// A FIFO queue of polls with constant-time lookup by id. Thousands may wait, and their nodes register each of them
+/// again every few seconds, so the broker often has to check whether it already has a poll.
 #[derive(Debug, Default)]
 pub(super) struct PollQueue {
     /// May contain canceled polls, which are absent from `ids`. Removing each one immediately would be quadratic.

@@ -1,9 +1,9 @@
-//! The polls and tasks of one deployment version within a task queue.
+//! A *pool* holds the waiting polls and the offered tasks of one deployment version, within a task queue at its broker.
 //!
 //! # Contract
-//! A task is matched only with a poll in its own pool, so a version without workers delays no other. The shard chooses
-//! each task's version, and a later offer of the same task moves it. Unversioned workers have the pool with the empty
-//! name. A sticky queue has only that pool, because it belongs to a single worker.
+//! A task is matched only with a poll in its own pool, so a version without workers delays no other version. The shard
+//! chooses each task's version, and a later offer of the same task can move the task to another pool. Unversioned
+//! workers have the pool with the empty name. A sticky queue has only that pool, because it belongs to a single worker.
 
 use bristlecone_proto::entity::Poll;
 use bristlecone_proto::node::OfferedTask;
@@ -53,7 +53,8 @@ impl Queue {
         self.pools.values().any(|pool| !pool.polls.is_empty())
     }
 
-    /// Returns whether a task of any version is waiting, here or in a spilled flow.
+    /// Returns whether a task of any version is waiting, either here or in a shard that has dropped it from memory
+    /// (`matching/spilled.rs`).
     pub(super) fn has_tasks(&self) -> bool {
         self.pools.values().any(|pool| !pool.tasks.is_empty())
             || self.backlogs.values().any(|backlog| backlog.has_spilled_flows)
@@ -87,8 +88,9 @@ impl Queue {
             pool.polls.expire(now);
             // Shards confirm their offers periodically. If none has done so recently, the held tasks are outdated.
             if self.backlogs.is_empty() || now.duration_since(pool.offered_at) >= REPORT_RETENTION {
-                // A shard with very many queues may just be slow to confirm its offer, so request it at the next poll.
-                self.lacks_offers |= !pool.tasks.take().is_empty();
+                // A shard with very many queues may just be slow to confirm its offer, so request the offers again at
+                // the next poll.
+                self.is_missing_offers |= !pool.tasks.take().is_empty();
             }
         }
         self.pools

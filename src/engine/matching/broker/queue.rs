@@ -1,5 +1,7 @@
 //! The operations on one task queue at its broker: tracking its pollers and backlog, applying its rate limits, and
 //! pairing its tasks with its polls. `Brokers` calls them while it holds the queue's lock.
+//!
+//! A *pool* holds the polls and tasks of one deployment version.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -39,6 +41,7 @@ impl Queue {
             limited: None,
             timer: None,
             withdrawal: None,
+            // The first poll sets the wall-clock time.
             clock: (now, 0),
             used: now,
             last_poll: now,
@@ -46,7 +49,7 @@ impl Queue {
             is_private: false,
             abandoned: false,
             leaving: false,
-            lacks_offers: false,
+            is_missing_offers: false,
             weight: None,
         }
     }
@@ -63,14 +66,14 @@ impl Queue {
         if self.pollers.len() >= POLLERS_MAX && !self.pollers.contains_key(&poller) {
             self.forget_oldest_poller();
         }
-        // A waiting poll is registered again and again, which is not an access by its worker.
+        // A waiting poll is registered again every few seconds. That must not update its worker's last access time.
         if is_new || !self.pollers.contains_key(&poller) {
             self.pollers.insert(poller, (wall, poll.clone()));
         }
     }
 
-    /// Forgets the poller that polled longest ago. The last one of a version that is still in use goes last, because it
-    /// keeps that version from being deleted.
+    /// Forgets the poller that polled longest ago. The only poller of a version that is still in use is forgotten
+    /// last, because it keeps that version from being deleted.
     fn forget_oldest_poller(&mut self) {
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for (_, version) in self.pollers.keys().filter(|(_, version)| !version.is_empty()) {
@@ -108,13 +111,15 @@ impl Queue {
         backlog.has_spilled_flows = offer.has_spilled_flows;
         backlog.reported_at = now;
         backlog.slots = offer.first_slot..offer.end_slot;
-        // A query is offered on its own, without a backlog report.
+        // A query is offered on its own, without a backlog report. So count it as added, and keep the shard's previous
+        // report.
         if levels.is_empty() {
             let version = offer
                 .tasks
                 .first()
                 .map(|task| task.target_version.clone())
                 .unwrap_or_default();
+            // Queries have priority 0.
             self.throughput((version, 0), now).added.add(1, now);
         } else {
             backlog.levels = levels;
@@ -164,7 +169,8 @@ impl Queue {
         }
     }
 
-    /// Removes and returns a version's most urgent task whose fairness key has room, and is within its rate limit.
+    /// Removes and returns a version's most urgent task whose fairness key passes `has_room` and is within its rate
+    /// limit.
     pub(super) fn next(
         &mut self,
         version: &str,
@@ -244,7 +250,8 @@ impl Queue {
                 continue;
             };
             if let Some(limiter) = limiter.as_deref().filter(|limiter| !limiter.trusts(offered.group_id)) {
-                // The shard offers its tasks again when it responds to the recount.
+                // The limiter is waiting for this shard's permit counts, so drop the shard's tasks. The shard offers
+                // them again when it sends the counts.
                 let pool = self.pool(&version, now);
                 pool.tasks.retain(|offered| limiter.trusts(offered.group_id));
                 pool.polls.push_front(waiting);
@@ -291,6 +298,7 @@ impl Queue {
         Some(pause)
     }
 
+    /// Adds an offered task to its pool. If the pool is then over its limit, drops a task of the lowest priority.
     pub(super) fn keep(&mut self, order: TaskOrder, offered: Offered, now: Instant) {
         // A later offer replaces an earlier one, because it is more likely to come from the current leader.
         self.drop_other_offers(&order, &offered.task);

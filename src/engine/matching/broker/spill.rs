@@ -1,5 +1,8 @@
 //! Chooses which waiting tasks a shard should drop from its memory (*spill*) because their fairness key is at its
 //! concurrency limit. Once the shard has spilled them, the broker drops them too. See `matching::spilled`.
+//!
+//! The broker recalls a spilled flow, so that the shard offers it again, when the key is below its limit. A shard is
+//! *crowded* if more keys are waiting than it keeps in memory.
 
 use bristlecone_proto::node::{FlowKey, PermitReport, QueueKey, SpillRequest};
 use tokio::time::Instant;
@@ -8,7 +11,8 @@ use super::{Brokers, Followup, Offered, Queue};
 use crate::matching::limiter::Limiter;
 
 impl Brokers {
-    /// Recalls the flows of the keys that have got room. Call this after each change that may free a permit.
+    /// Recalls the flows of the keys that are below their limit again. Call this after each change that may free a
+    /// permit.
     pub(super) fn recall_flows(&self, key: &QueueKey, limiter: &mut Limiter, now: Instant) {
         limiter.recall_flows(now);
         self.send_spill_requests(key, limiter);

@@ -1,5 +1,7 @@
 //! Drops the offers and backlog reports that a shard made before it was split.
 //!
+//! `Brokers::add_offer` calls this module for every offer.
+//!
 //! # Contract
 //! Shards never merge, so if the slot ranges of two offers overlap, the smaller range is the newer. Brokers therefore
 //! need no shard map to detect a split. After a split, both new shards offer all their tasks again. When the first of
@@ -12,7 +14,8 @@ use bristlecone_proto::node::Offer;
 use super::Queue;
 
 impl Queue {
-    /// Drops what `offer` shows to be from before a split. Returns `false` if that is true of the offer itself.
+    /// Drops the tasks and the backlog report of any shard that `offer` shows to have split since. Returns `false` if
+    /// `offer` itself is from before a split, in which case the caller must ignore it.
     pub(super) fn follow_splits(&mut self, offer: &Offer) -> bool {
         let slots = offer.first_slot..offer.end_slot;
         if self
@@ -38,6 +41,8 @@ impl Queue {
     }
 }
 
+/// Returns whether `part` is a strictly smaller range within `whole`. An offer that names no slots has an empty range,
+/// which is part of nothing.
 fn is_part(part: &Range<u32>, whole: &Range<u32>) -> bool {
     !part.is_empty() && part != whole && whole.start <= part.start && part.end <= whole.end
 }

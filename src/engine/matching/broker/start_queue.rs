@@ -1,6 +1,9 @@
 //! Decides which run in a namespace's start queue may begin next. These runs wait for a permit of a workflow limit,
 //! rather than for a worker's poll.
 //!
+//! `Brokers` calls it in place of the matching of polls. The queue's limiter counts the permits
+//! (`matching/limiter.rs`). Each lane is stored as a pool, with the lane's name in place of a deployment version.
+//!
 //! # Contract
 //! Runs are grouped into *lanes* by their workflow type and their number of ancestors. Within a lane, priorities and
 //! fairness keys work as in a task queue. Across lanes, the most urgent run that its limits allow goes first. If the
@@ -49,7 +52,8 @@ impl Queue {
                 claims,
             } = offered;
             if let Some(limiter) = limiter.as_deref().filter(|limiter| !limiter.trusts(group_id)) {
-                // The shard offers its runs again when it responds to the recount.
+                // The limiter is waiting for this shard's permit counts, so drop the shard's runs. The shard offers
+                // them again when it sends the counts.
                 self.pool(&version, now)
                     .tasks
                     .retain(|offered| limiter.trusts(offered.group_id));
@@ -59,6 +63,7 @@ impl Queue {
             self.claimed_tasks.insert(order, None);
             matches.push(Match {
                 queue: key.clone(),
+                // No worker is involved, so the poll and the hints are empty.
                 poll: Poll::default(),
                 task,
                 node,
@@ -104,7 +109,7 @@ impl Brokers {
         let queue = self.queues.get(key).map(Mutex::lock);
         let includes =
             |version: &str| workflow_type == ALL_TYPES || Lane::parse(version).workflow_type == workflow_type;
-        // The reports are out of date if the broker holds no runs.
+        // If the broker holds no runs, the shards' backlog reports are out of date, so ignore them.
         let levels = queue
             .iter()
             .filter(|queue| queue.has_tasks())
@@ -125,6 +130,7 @@ impl Brokers {
             return status;
         };
         let holders = limiter.holders();
+        // At depth 0, all holders count.
         let running = holders.total(workflow_type, 0);
         if limiter.is_covered() && !limit.is_counting {
             let is_full = limit.queue_max.is_some_and(|max| running >= max) || limiter.used() >= RUNNING_MAX;

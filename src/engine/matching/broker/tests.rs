@@ -468,7 +468,7 @@ fn withdrawals(brokers: &mut Brokers, start: Instant) -> Vec<(u128, usize)> {
 }
 
 #[test]
-fn a_sticky_burst_is_not_reported_and_no_poll_declines_queues() {
+fn a_sticky_burst_is_not_reported_and_no_poll_is_withdrawn() {
     let mut brokers = Brokers::default();
     let now = Instant::now();
     assert_eq!(drain(&mut brokers, true, 200, now, Duration::ZERO), [0, 0, 0]);

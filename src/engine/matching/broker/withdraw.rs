@@ -19,7 +19,7 @@ impl Brokers {
         }
     }
 
-    /// Stops making matches.
+    /// Stops making matches, because this node is stopping.
     pub fn close(&mut self) {
         self.closed = true;
     }

@@ -1,6 +1,8 @@
 //! Decides changes to a namespace's limits on running workflows. All of these limits are stored in one record, as the
 //! concurrency limit of the namespace's start queue.
 //!
+//! The meta group's leader calls it through the parent module.
+//!
 //! # Contract
 //! When a limit is added or extended to more runs, the runs that are already open hold no permits for it yet. The limit
 //! is marked as *counting* until a background job has visited those runs. The record then gets a new generation, which
@@ -32,6 +34,8 @@ pub(super) fn change(
     let known = view.concurrency_limits().of_workflows(namespace_id);
     let mut record = known.cloned().unwrap_or_default();
     let next = now.unsigned_abs().max(record.version.max(record.generation) + 1);
+    // 0 means an operator's change. Otherwise the background job reports that it has counted the open runs for that
+    // version of the limit.
     if change.counted_version == 0 {
         set(&mut record, change, next)?;
     } else if let Some(limit) = record.workflow_types.get_mut(&change.workflow_type)

@@ -1,9 +1,11 @@
 //! Validates and updates the compute configuration of a version, which tells a server how to launch its workers.
 //!
+//! `versions.rs` calls it when a version is created or its configuration is updated.
+//!
 //! # Contract
-//! This server launches no workers. It therefore accepts only the providers that launch none in Temporal either, and
-//! rejects the others instead of leaving a version without workers. The rules and messages are those of Temporal's
-//! worker controller (`temporal-auto-scaled-workers`).
+//! This server launches no workers. It therefore accepts only the test providers, which launch no workers in Temporal
+//! either, and rejects the others instead of leaving a version without workers. The rules and messages are those of
+//! Temporal's worker controller (`temporal-auto-scaled-workers`).
 
 use std::collections::BTreeSet;
 

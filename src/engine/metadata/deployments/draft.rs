@@ -1,5 +1,7 @@
 //! A working copy of one deployment, from which the rows of a change are derived.
 //!
+//! `deployments::change` creates a [`Draft`] from the current view, edits it, and calls [`Draft::finish`].
+//!
 //! # Contract
 //! Only the records that differ from the current metadata are written. The size limits apply only to changes that add
 //! something, so a user at the limit can still route between existing versions, and can delete anything.
@@ -35,7 +37,8 @@ pub(super) struct Draft<'a> {
     pub view: &'a MetaView,
     pub change: &'a DeploymentChange,
     pub limits: Limits,
-    /// The time of the change, which is later than the deployment's conflict token.
+    /// The time of the change. It becomes the deployment's next conflict token, so it is raised if necessary to exceed
+    /// the current token.
     pub now: UnixNanos,
     /// The deployment as the view has it.
     pub stored: Option<&'a DeploymentEntry>,
@@ -141,7 +144,8 @@ impl<'a> Draft<'a> {
         )))
     }
 
-    /// Writes the differences from the view. A deployment's row is written before its versions, as the index requires.
+    /// Writes the differences from the view. A deployment's row is written before its versions, because the view's
+    /// index (`index.rs`) cannot add a version to an unknown deployment.
     pub fn finish(self, rows: &mut BatchBuilder) -> Result<DeploymentChanged, Rejection> {
         self.check_size()?;
         let DeploymentChange {

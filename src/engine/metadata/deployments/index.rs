@@ -1,5 +1,7 @@
 //! The deployments in a metadata view, and the index from task queues to their routing.
 //!
+//! The view (`view.rs`) applies each deployment row here. A queue's *routing* says which versions receive its tasks.
+//!
 //! # Contract
 //! The maps are copy-on-write, so successive views share everything that a change does not touch. Applying a row copies
 //! only the maps that contain it, and recomputes the routing only for the queues that it can affect. Lookups do not
@@ -44,7 +46,7 @@ pub struct DeploymentEntry {
     versions: BTreeMap<Arc<str>, Arc<VersionEntry>>,
 }
 
-/// A version of a deployment: `record::DeploymentVersion`, without its optional fields.
+/// A version of a deployment: `record::DeploymentVersion`, decoded so that its required fields are not `Option`s.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct VersionEntry {
     /// The deployment name and the build id.
@@ -165,6 +167,7 @@ impl NamespaceDeployments {
             affected.extend(own.map(|(queue, _)| (*kind, Arc::clone(queue))));
         }
         for (kind, queue) in affected {
+            // The number of versions is unchanged, so this only derives the routing again.
             self.update_queue(name, kind, &queue, 0);
         }
     }
@@ -173,7 +176,7 @@ impl NamespaceDeployments {
         let deployment = self
             .by_name
             .get_mut(name)
-            .context("a deployment version has no deployment")?;
+            .context("the metadata has a version of a worker deployment that does not exist")?;
         let versions = &mut Arc::make_mut(deployment).versions;
         let before = match &now {
             Some(now) => versions.insert(build_id.into(), Arc::clone(now)),
@@ -295,7 +298,7 @@ impl Deployments {
 
         let all = Arc::make_mut(&mut self.0)
             .get_mut(namespace_id)
-            .context("a deployment version has no deployment")?;
+            .context("the metadata has a version of a worker deployment that does not exist")?;
         Arc::make_mut(all).set_version(name, build_id, entry.map(Arc::new))
     }
 }

@@ -1,5 +1,7 @@
 //! Worker deployments: their rows, the routing that follows from them, and the rules for changing them.
 //!
+//! The meta group's leader calls [`change`] (`decide.rs`) with its current view.
+//!
 //! # Contract
 //! Each deployment and each version has its own row. A change to several rows is one Raft entry, so a version's status
 //! always agrees with its deployment's routing. The rules and messages are those of Temporal 1.31
@@ -86,8 +88,8 @@ pub fn change(
     draft.finish(rows)
 }
 
-/// Deletes deployments of a namespace that is being removed, as many as surely fit in one entry. Returns whether none
-/// are left.
+/// Deletes deployments of a namespace that is being removed, as many as surely fit in one Raft entry. Returns whether
+/// none are left.
 pub(super) fn remove_some(view: &MetaView, rows: &mut BatchBuilder, namespace_id: &str) -> bool {
     const BYTES_MAX: usize = 512 << 10;
     for entry in view
@@ -96,7 +98,7 @@ pub(super) fn remove_some(view: &MetaView, rows: &mut BatchBuilder, namespace_id
         .flat_map(NamespaceDeployments::iter)
     {
         let name = &entry.record.name;
-        // The deployment's own row comes last.
+        // `None` stands for the deployment's own row, which must be deleted after its versions.
         for version in entry.versions().map(Some).chain([None]) {
             if rows.bytes_len() >= BYTES_MAX {
                 return false;
@@ -152,6 +154,7 @@ fn import(draft: &mut Draft<'_>, imported: &Imported) -> Result<(), Rejection> {
         ));
     }
     if !build_id.is_empty() {
+        // Fail if the deployment does not exist.
         draft.existing()?;
         let version = WorkerDeploymentVersion {
             deployment_name: deployment_name.clone(),

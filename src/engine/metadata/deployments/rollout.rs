@@ -1,5 +1,8 @@
 //! Changes a deployment's current version, its ramp and its manager.
 //!
+//! The meta group's leader calls these functions through `deployments::change`. The *manager* is Temporal's
+//! `ManagerIdentity`: while it is set, only that identity may change the routing.
+//!
 //! # Contract
 //! If the identity that made the last change repeats it, the request succeeds without a check of its conflict token.
 //! This makes retries idempotent. The revision number increases only when the routing changes.
@@ -15,7 +18,8 @@ use bristlecone_proto::time::timestamp;
 use super::draft::Draft;
 use super::{conflict_token, errors, versions};
 
-/// Makes a version current, or else unversioned workers. If that was the target of the ramp, the ramp ends.
+/// Makes a version current, or makes unversioned workers current if the change has no build id. If the ramp led to the
+/// same workers, the ramp ends.
 pub(super) fn set_current(draft: &mut Draft<'_>, route: &Route) -> Result<(), Rejection> {
     let before = routing(draft, route)?;
     let target = target(draft);
@@ -43,7 +47,7 @@ pub(super) fn set_current(draft: &mut Draft<'_>, route: &Route) -> Result<(), Re
     record_modifier(draft)
 }
 
-/// Sets the ramp. Without a build id, it leads to unversioned workers, or ends if its percentage is 0.
+/// Sets the ramp. Without a build id, the ramp leads to unversioned workers, or ends if its percentage is 0.
 pub(super) fn set_ramping(draft: &mut Draft<'_>, route: &Route) -> Result<(), Rejection> {
     let before = routing(draft, route)?;
     let target = target(draft);
@@ -99,7 +103,7 @@ pub(super) fn confirm(draft: &mut Draft<'_>, confirm: &ConfirmRouting) {
     }
 }
 
-/// Returns the deployment's routing. Creates the deployment if the request does not need pollers.
+/// Returns the deployment's routing. Creates the deployment if it is missing and the request sets `allow_no_pollers`.
 fn routing(draft: &mut Draft<'_>, route: &Route) -> Result<RoutingConfig, Rejection> {
     let deployment = if route.allow_no_pollers {
         draft.deployment_or_new()?
@@ -138,7 +142,8 @@ fn check_conflict_token(draft: &mut Draft<'_>) -> Result<(), Rejection> {
     }
 }
 
-/// Checks that the caller may route tasks to the target, and creates the version if it does not need pollers.
+/// Checks that the caller may route tasks to the target, and creates the version if it is missing and the request sets
+/// `allow_no_pollers`.
 fn admit_target(draft: &mut Draft<'_>, route: &Route) -> Result<(), Rejection> {
     let change = draft.change;
     let is_missing = !change.build_id.is_empty() && draft.stored_version(&change.build_id).is_none();

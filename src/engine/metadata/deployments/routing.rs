@@ -1,5 +1,8 @@
 //! Computes which deployment versions receive a task queue's tasks.
 //!
+//! The index of deployments (`index.rs`) derives a [`QueueRouting`] for each queue whenever its deployments change.
+//! Shards use the result to choose each task's version.
+//!
 //! # Contract
 //! A deployment's current or ramping version applies to a queue only if the version's workers have polled that queue.
 //! If versions of several deployments apply, the most recently set version wins. This is how a queue moves between
@@ -18,7 +21,7 @@ use super::index::DeploymentEntry;
 pub struct QueueRouting {
     /// The version that receives the tasks outside the ramp.
     pub current: Option<WorkerDeploymentVersion>,
-    /// The routing revision of the deployment that `current` comes from, or 0.
+    /// The routing revision of the deployment that `current` comes from, or 0 if no deployment applies.
     pub current_revision: i64,
     /// When `current` was set.
     pub current_changed_time: Option<Timestamp>,
@@ -26,7 +29,7 @@ pub struct QueueRouting {
     pub ramping: Option<WorkerDeploymentVersion>,
     /// The share of workflow ids inside the ramp, from 0 to 100.
     pub ramp_percentage: f32,
-    /// The routing revision of the deployment that `ramping` comes from, or 0.
+    /// The routing revision of the deployment that `ramping` comes from, or 0 if no deployment applies.
     pub ramping_revision: i64,
     /// When `ramping` or its percentage was set.
     pub ramping_changed_time: Option<Timestamp>,
@@ -101,8 +104,8 @@ pub fn is_in_ramp(workflow_id: &str, percentage: f32) -> bool {
     percentage > 0.0 && ramp_threshold(workflow_id) <= f64::from(percentage)
 }
 
-/// Returns the routing with the highest rank: whether it names a version, and then its change time. One without a rank
-/// does not apply to the queue.
+/// Returns the routing with the highest rank: whether it names a version, and then its change time. A routing for which
+/// `rank` returns `None` does not apply to the queue.
 fn latest<'a>(
     deployments: &[&'a DeploymentEntry],
     rank: impl Fn(&DeploymentEntry, &RoutingConfig) -> Option<(bool, i64)>,
@@ -121,7 +124,7 @@ pub fn ramp_threshold(workflow_id: &str) -> f64 {
 }
 
 /// Returns FarmHash's Fingerprint32. The `farmhash` crate reads inputs of up to four bytes as unsigned, whereas the
-/// algorithm reads them as signed, so those are hashed here.
+/// algorithm reads them as signed, so those inputs are hashed here, with the algorithm's own constants.
 fn fingerprint(bytes: &[u8]) -> u32 {
     const C1: u32 = 0xcc9e_2d51;
     const C2: u32 = 0x1b87_3593;

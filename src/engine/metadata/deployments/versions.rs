@@ -1,4 +1,7 @@
 //! Creates, updates, drains and deletes the versions of a deployment.
+//!
+//! The meta group's leader calls these functions through `deployments::change`, on a working copy of the deployment
+//! (`draft.rs`).
 
 use bristlecone_machine::versioning;
 use bristlecone_proto::entity::Rejection;
@@ -52,7 +55,8 @@ pub(super) fn register_queue(draft: &mut Draft<'_>, queue: &VersionTaskQueueInfo
         return Ok(());
     };
     let kind = TaskKind::try_from(queue.r#type).map_err(|_| reply::not_understood("task queue type"))?;
-    // One more than the limit is admitted, so that a deployment at the same limit can replace its oldest version.
+    // A queue may have one version more than its limit. If a deployment's limit on versions is the same number, the
+    // deployment can then still replace its oldest version.
     if draft.view.queue_versions(&change.namespace_id, kind, &queue.name).len() as u64 > limits.versions_per_queue_max {
         return Err(errors::limit_reached(format!(
             "exceeding maximum number of Deployment Versions in this task queue (limit = {}) \
@@ -60,13 +64,14 @@ pub(super) fn register_queue(draft: &mut Draft<'_>, queue: &VersionTaskQueueInfo
             limits.versions_per_queue_max
         )));
     }
+    // Create the deployment if it does not exist yet.
     draft.deployment_or_new()?;
     if stored.is_none() {
         add(draft, Status::Inactive)?;
     }
     let info = &mut draft.existing_version()?.info;
     let queues = &mut info.task_queue_infos;
-    // The types of one name count as one queue.
+    // Queues that have the same name and different types count as one queue.
     let is_new_name = queues.iter().all(|known| known.name != queue.name);
     if is_new_name && queues.chunk_by(|a, b| a.name == b.name).count() as u64 >= limits.queues_per_version_max {
         return Err(errors::limit_reached(format!(
@@ -85,6 +90,7 @@ pub(super) fn register_queue(draft: &mut Draft<'_>, queue: &VersionTaskQueueInfo
 /// Creates a version before its workers poll. A retry with the same request id changes nothing.
 pub(super) fn create(draft: &mut Draft<'_>, create: &CreateVersion) -> Result<(), Rejection> {
     let change = draft.change;
+    // Fail if the deployment does not exist.
     draft.existing()?;
     if let Some(known) = draft.stored_version(&change.build_id) {
         if known.create_request_id == change.request_id {
@@ -104,7 +110,8 @@ pub(super) fn create(draft: &mut Draft<'_>, create: &CreateVersion) -> Result<()
     Ok(())
 }
 
-/// Adds the version that the change names. In a full deployment, it replaces an unused version without pollers.
+/// Adds the version that the change names. If the deployment is at its limit of versions, the new version replaces an
+/// unused version without pollers.
 pub(super) fn add(draft: &mut Draft<'_>, status: Status) -> Result<(), Rejection> {
     let change = draft.change;
     let max = draft.limits.versions_max;
@@ -142,6 +149,7 @@ pub(super) fn add(draft: &mut Draft<'_>, status: Status) -> Result<(), Rejection
 /// Deletes a version that receives no tasks and has no pollers. Idempotent.
 pub(super) fn delete(draft: &mut Draft<'_>, skip_drainage: bool) -> Result<(), Rejection> {
     let change = draft.change;
+    // Fail if the deployment does not exist.
     draft.existing()?;
     let Some(known) = draft.stored_version(&change.build_id) else {
         return Ok(());
@@ -210,7 +218,8 @@ pub(super) fn reactivate(draft: &mut Draft<'_>) {
     }
 }
 
-/// Records a search for open workflows, unless the version has been activated since the search began.
+/// Records the result of a search for a draining version's open workflows, unless the version has been activated since
+/// the search began.
 pub(super) fn record_drainage(draft: &mut Draft<'_>, result: &RecordDrainage) {
     let change = draft.change;
     let now = Some(timestamp(draft.now));

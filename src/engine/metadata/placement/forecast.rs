@@ -1,5 +1,8 @@
 //! Predicts what placement will do, for a dry run of a rebalance. It plans one round after another on a copy of the
 //! metadata, as if every step succeeded immediately.
+//!
+//! The admin service calls [`forecast`], and `space.rs` uses the same simulation. An operator can *freeze* placement,
+//! which stops all optional steps.
 
 use std::time::Duration;
 
@@ -266,7 +269,7 @@ impl Rehearsal {
     fn store(&mut self, key: &Key<'_>, row: &impl Message) {
         let mut rows = BatchBuilder::new();
         rows.put_row(META_SLOT, key, row);
-        // These records are always valid rows.
+        // These records are always valid rows, so neither step fails.
         if let Some(view) = rows
             .finish()
             .ok()

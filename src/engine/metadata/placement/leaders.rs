@@ -1,5 +1,8 @@
 //! Chooses the preferred leader of each shard. A voter in the preferred region comes first. Apart from that, leaders
 //! are chosen so that all nodes lead about the same number of slots.
+//!
+//! `placement::changes` calls it in each round of planning. A shard's *preferred leader* is the voter that should lead
+//! it, and its *weight* is proportional to its slots (`Plan::weight`).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,7 +13,7 @@ use super::moves::Plan;
 /// How many times one round of planning improves the balance. Each transfer pauses a shard and empties its cache.
 const IMPROVEMENTS_MAX: usize = 4;
 
-/// The weight of the shards that prefer each node that may lead.
+/// For each node that may lead, the total weight of the shards whose preferred leader it is.
 type Weights = BTreeMap<u64, usize>;
 
 /// Replaces the preferred leaders that cannot lead, are losing their replica, or are needlessly outside of the
@@ -37,13 +40,14 @@ pub(super) fn replace(plan: &Plan<'_>, shards: &mut [Shard]) {
 /// Evens out the slots that the nodes lead.
 pub(super) fn balance(plan: &Plan<'_>, shards: &mut [Shard]) {
     let mut weights = weights(plan, shards);
-    // While replicas move, a chain of transfers would soon be undone.
+    // While replicas move, a chain of transfers would soon be undone, so allow only single transfers.
     let length_max = if shards.iter().any(|shard| shard.current_move.is_some()) {
         1
     } else {
         usize::MAX
     };
-    // A new leader would start its shard's snapshot over.
+    // Leave shards that are moving or splitting alone. During a move, a new leader would have to send the snapshot
+    // again from the start.
     let is_settled = |shard: &&mut Shard| {
         shard.current_move.is_none() && shard.current_split.is_none() && plan.actual(shard).is_some()
     };

@@ -1,4 +1,6 @@
 //! Chooses the voters and the leader of the meta group. Every member has a replica, so no choice moves data.
+//!
+//! The reconciler of the meta group's leader calls it (`src/node/reconciler/groups.rs`).
 
 use std::collections::BTreeSet;
 
@@ -9,10 +11,11 @@ use super::spread::Domains;
 use crate::metadata::{META_GROUP, MetaView, meta_voter_count, voters_wanted};
 
 /// Returns the voters that the meta group should have now. `ready` holds the replicas that are caught up, and `lost`
-/// the members that have been silent for too long.
+/// the members that should be replaced, for example because they have not responded for too long.
 ///
-/// A leaving or lost voter stays until a learner is ready to replace it, and new voters are added in pairs. Three
-/// voters are preferred to five if only they survive the loss of a zone or region, unless the shards have more.
+/// A leaving or lost voter stays until a learner is ready to replace it, and new voters are added in pairs. If three
+/// voters would survive the loss of a zone or region but five would not, three are chosen, unless the replication
+/// factor is above three.
 pub fn meta_voters(
     view: &MetaView,
     leader: u64,
@@ -35,7 +38,7 @@ pub fn meta_voters(
         let rank = |node: &u64| {
             let is_new = !voters.contains(node);
             let is_ready = ready.contains(node);
-            // One voter must be allowed to lead.
+            // Only an active member may lead, so the first voter that is chosen should be active.
             let cannot_lead = chosen.is_empty() && view.state_of(*node) != State::Active;
             let unfit = (
                 !view.keeps_replicas(*node),

@@ -1,5 +1,9 @@
 //! Chooses which shard replicas move to which nodes, and validates the moves that an operator requests.
 //!
+//! `placement::changes` creates a [`Plan`] for each round of planning. A move has a *source*, which loses its replica,
+//! and a *target*, which gains one. The node id 0 stands for no source or no target. A shard's *weight* is proportional
+//! to its slots. *Crowding* measures how many voters share a region or a zone (`spread.rs`).
+//!
 //! # Contract
 //! `Plan::needed_move` finds the replicas that must move, and `Plan::improving_move` finds optional moves. Both rank
 //! the target nodes by how well the voters would be spread over regions and zones, then by free disk space, number of
@@ -25,7 +29,7 @@ use crate::metadata::MetaView;
 pub(super) const MOVES_PER_NODE_MAX: usize = 2;
 /// A node with less than this percentage of its disk free gives replicas to nodes that have room.
 const DISK_SHORT_PERCENT: u64 = 15;
-/// A node has room if this percentage stays free. It is preferred to one that has not.
+/// A node has room if this percentage stays free. Such a node is preferred as a target.
 const DISK_ROOMY_PERCENT: u64 = 25;
 /// The weight of the shards with the most slots.
 pub(super) const WEIGHT_MAX: usize = 1_024;
@@ -98,7 +102,7 @@ pub(super) struct Plan<'a> {
     pub observed: &'a Observed,
     pub domains: Domains,
     pub is_frozen: bool,
-    /// The slots of the shard that has the most.
+    /// The largest number of slots in any shard.
     pub widest: u32,
     pub lost: BTreeSet<u64>,
     pub started: BTreeMap<u64, &'static str>,
@@ -156,7 +160,8 @@ impl<'a> Plan<'a> {
     /// Returns the state of a shard, unless it must be left as it is.
     pub fn actual(&self, shard: &Shard) -> Option<&'a ObservedShard> {
         let actual = self.observed.shards.get(&shard.group_id)?;
-        // Once a split is applied, the record also stands for the child, which does not follow the parent's voters.
+        // Once the leader has applied a split, the parent's record also describes the child, but a change of the
+        // parent's voters would not apply to the child. So the shard must then be left as it is.
         let may_move = (actual.cannot_split || shard.current_move.is_some()) && actual.generation <= shard.generation;
         (shard.current_split.is_none() || may_move).then_some(actual)
     }
@@ -165,7 +170,8 @@ impl<'a> Plan<'a> {
     /// then keeps the old voters for a while. So only a move that cannot wait is allowed.
     fn split_allows(&self, shard: &Shard, actual: &ObservedShard, Move { source, target }: Move) -> bool {
         let restores_redundancy = target != 0 && (!self.works(source, actual) || self.is_full(source));
-        // The node may be removed before the child has opened, so the old voters need a quorum without it.
+        // The node may be removed before the child has opened, so the old voters need a quorum without it, which takes
+        // at least three.
         let lets_leave = self.view.state_of(source) == State::Leaving && shard.replicas.len() >= 3;
         shard.current_split.is_none() || restores_redundancy || lets_leave
     }
@@ -173,10 +179,12 @@ impl<'a> Plan<'a> {
     /// Returns a shard's slots relative to the widest shard's, rounded to a power of two. Shards that differ only by
     /// the rounding of their bounds then weigh the same, and nothing moves for the sake of one slot.
     pub fn weight(&self, shard: &Shard) -> usize {
+        // `ilog2` rounds down, so multiply by 3/2 to get the nearest power of two.
         WEIGHT_MAX >> (self.widest * 3 / 2 / width(shard)).max(1).ilog2()
     }
 
-    /// Records a shard's actual voters, and completes, abandons or adjusts its move. A pin ends with its effect.
+    /// Records a shard's actual voters, and completes, abandons or adjusts its move. Also drops the pin of an
+    /// operator's move (see [`requested_move`]) once that move is no longer in effect.
     fn revised(&mut self, stored: &Shard) -> Shard {
         let Some(actual) = self.actual(stored) else {
             return stored.clone();
@@ -249,7 +257,8 @@ impl<'a> Plan<'a> {
         if let Some(urgent) = departing.filter(|urgent| !self.worsens_spread(shard, *urgent)) {
             return Ok(urgent);
         }
-        // The replication factor was lowered, or a source for which a worse spread was accepted stays after all.
+        // The replication factor was lowered, or the source is staying after all, and the move would worsen the spread.
+        // In both cases the move is no longer needed.
         let stays = self.may_lead(source) && !self.is_full(source) && self.works(source, actual);
         let is_obsolete = source == 0 || (stays && self.worsens_spread(shard, current));
         if is_obsolete { Err("obsolete") } else { Ok(current) }
@@ -275,11 +284,11 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Returns the move that brings a shard closer to having enough voters that stay and have room, one of which may
-    /// lead.
+    /// Returns the next move that a shard needs, if any. The goal is as many voters as the replication factor, none of
+    /// them leaving, lost or out of disk space, and at least one of them allowed to lead.
     pub fn needed_move(&self, shard: &Shard, actual: &ObservedShard) -> Choice {
         let departing = self.departing(shard, actual);
-        // An addition or a swap should suit the voters that stay.
+        // Choose the target for its spread among the voters that stay, so leave out `source`.
         let best_target = |source, room| self.best_target(shard, actual, source, &|node| self.fits(node, actual, room));
         let choice = |source, target, reason| new_move(source, target).map(|chosen| (chosen, reason));
         let swap = |source, room, reason| choice(Some(source), Some(best_target(Some(source), room)?), reason);
@@ -323,19 +332,22 @@ impl<'a> Plan<'a> {
         self.is_full(node) && !(is_small && planted!(SmallReplicasKept))
     }
 
-    /// Returns the move that improves a sound shard's spread the most, or else keeps it and has another benefit.
+    /// For a shard whose voters all work, returns the move that improves its spread the most, or else a move that keeps
+    /// the spread and has a [`Plan::benefit`].
     pub fn improving_move(&self, shard: &Shard, actual: &ObservedShard, may_move_leader: bool) -> Choice {
         if shard.replicas.len() != self.factor() || !self.is_sound(shard, actual) {
             return None;
         }
-        // A node with a dropped replica may be deleting it right now.
+        // Skip a node that still stores a dropped replica of this shard, because it may be deleting that replica right
+        // now.
         let is_free = |node: &u64| !actual.voters.contains(node) && !actual.holders.contains(node);
         let mut targets: Vec<u64> = self.observed.live.iter().copied().filter(is_free).collect();
         targets.retain(|node| self.is_active(*node) && self.fits(*node, actual, PLANNED) && !self.load(*node).is_stuck);
         targets.retain(|node| !actual.unreachable.contains(node));
         targets.sort_by_cached_key(|node| self.burden(*node, actual));
         let mut places = BTreeSet::new();
-        // The source of a pinned move must not hide the next best node in its place.
+        // Keep only the best target in each zone. The source of an operator's pinned move may be refused as a target,
+        // so it must not hide the next best node in its zone.
         let is_relieved = |node: u64| pins(self.view, shard).iter().any(|pin| pin.source == node);
         targets.retain(|node| is_relieved(*node) || places.insert(self.domains.place(*node)));
 
@@ -370,7 +382,8 @@ impl<'a> Plan<'a> {
     fn benefit(&self, shard: &Shard, actual: &ObservedShard, Move { source, target }: Move) -> Option<&'static str> {
         let from = self.free_percent(source, 0);
         let to = self.free_percent(target, actual.data_bytes);
-        // If other files have filled the disk, emptying the node would gain nothing.
+        // If other files have filled the disk, emptying the node would gain nothing. So the node's replicas must take
+        // at least 1 % of its disk.
         let makes_a_difference = self
             .disk(source)
             .is_some_and(|(_, size)| self.load(source).bytes >= size / 100);
@@ -423,7 +436,7 @@ impl<'a> Plan<'a> {
             return None;
         } else if after.region_pairs > before.region_pairs {
             "more of its replicas would share a region".to_string()
-        } else if after.lacks_home && !before.lacks_home {
+        } else if after.is_away_from_home && !before.is_away_from_home {
             "it would have no replica in the preferred region".to_string()
         } else {
             "more of its replicas would share a zone".to_string()
@@ -483,7 +496,7 @@ impl<'a> Plan<'a> {
     /// Returns the voter that is next to go because it is leaving or lost. The leader goes last.
     fn departing(&self, shard: &Shard, actual: &ObservedShard) -> Option<u64> {
         let delay = settings::rebuild_after(&self.view.cluster);
-        // The delay for a node that is not live follows other rules.
+        // This covers only live nodes. `rebuild::lost` decides about the others.
         let is_stalled =
             |node: &u64| self.is_live(*node) && actual.stalled.get(node).is_some_and(|time| *time >= delay);
         let departs = |node: &u64| !self.view.keeps_replicas(*node) || self.lost.contains(node) || is_stalled(node);
@@ -491,7 +504,7 @@ impl<'a> Plan<'a> {
         shard.replicas.iter().copied().filter(departs).min_by_key(rank)
     }
 
-    /// Returns the best voter to remove from a shard once it has gained `target`, which may be 0.
+    /// Returns the best voter to remove from a shard once it has gained `target`, which is 0 if it gains none.
     fn least_useful(&self, shard: &Shard, actual: &ObservedShard, target: u64) -> Option<u64> {
         shard.replicas.iter().copied().max_by_key(|&source| {
             let crowding = self.crowding_after(shard, Move { source, target });
@@ -505,8 +518,9 @@ impl<'a> Plan<'a> {
         })
     }
 
-    /// Returns whether `voter` can go without a replacement. A leaving one can only if no other member could ever
-    /// take its replica, so a member that is merely down costs no redundancy.
+    /// Returns whether `voter` can go without a replacement. That is true if the shard has too many voters. Otherwise a
+    /// leaving voter can go only if no other member could ever take its replica, so a member that is merely down costs
+    /// no redundancy.
     fn is_surplus(&self, shard: &Shard, voter: u64) -> bool {
         let mut staying = self
             .view
@@ -551,7 +565,7 @@ impl<'a> Plan<'a> {
         )
     }
 
-    /// Returns whether a node's disk can take a replica of a shard, and keep `room`.
+    /// Returns whether a node's disk can take a replica of a shard, and still have the free space that `room` requires.
     fn fits(&self, node: u64, actual: &ObservedShard, room: Room) -> bool {
         let incoming = self.load(node).receiving_bytes;
         let missing = self

@@ -1,5 +1,9 @@
 //! Decides when a silent member is *lost*, so that its replicas are rebuilt on other nodes.
 //!
+//! Each round of planning calls [`lost`]. A member is *silent* while it does not respond, and is lost after the rebuild
+//! delay (`settings.rs`). The length of each silence is saved in the metadata, so that a new leader of the meta group
+//! does not start the delay over.
+//!
 //! # Contract
 //! A lost member remains a member. If it returns, it deletes the replicas that were rebuilt elsewhere, and is assigned
 //! new replicas.
@@ -19,7 +23,8 @@ use super::settings::rebuild_after;
 use crate::metadata::{MetaView, locality};
 use crate::put_row::PutRow;
 
-/// A silence is saved in about this many steps of the delay. A change of the metadata leader loses less than one.
+/// A silence is saved about this many times during the rebuild delay. So a change of the meta group's leader loses less
+/// than one such step.
 const SAVED_STEPS: u64 = 10;
 
 /// Returns the members whose replicas should be rebuilt.
@@ -37,8 +42,8 @@ pub fn lost(view: &MetaView, observed: &Observed) -> BTreeSet<u64> {
 }
 
 /// Describes the outage that prevents rebuilds, if there is one: more than a third of the members are silent, or all
-/// of a zone that has several. The third leaves out silent members without replicas, or else the nodes that died and
-/// were rebuilt over time would add up to an outage that never ends.
+/// members of a zone that has several. Silent members without replicas do not count towards the third. Otherwise, the
+/// nodes that died and were rebuilt over time would add up to an outage that never ends.
 pub fn outage(view: &MetaView, observed: &Observed) -> Option<String> {
     let mut zones: BTreeMap<(&str, &str), (usize, usize)> = BTreeMap::new();
     for member in view.members().filter(|member| view.keeps_replicas(member.node_id)) {

@@ -1,4 +1,8 @@
 //! The replication factor and the placement settings, which an operator can change at any time.
+//!
+//! The meta group's leader calls `configure` (`decide.rs`), and planning reads the result. The *preferred region*, or
+//! *home*, is where leaders and brokers run if possible. *Freezing* placement stops all optional splits, moves and
+//! changes of leader. A member is *silent* while it does not respond.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +19,8 @@ use crate::put_row::PutRow;
 
 /// How long a member may be silent before its replicas are rebuilt, unless an operator has set another time.
 pub const REBUILD_AFTER_DEFAULT: Duration = Duration::from_secs(600);
-/// The shortest such time. A node that merely pauses can look silent for a few seconds.
+/// The shortest delay before a rebuild that an operator may set. A node that merely pauses can look silent for a few
+/// seconds.
 pub const REBUILD_AFTER_MIN: Duration = Duration::from_secs(5);
 const REBUILD_AFTER_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
@@ -91,6 +96,7 @@ pub(in crate::metadata) fn configure(
     }
     if let Some(region) = change.preferred_region {
         let mut regions: BTreeSet<&str> = staying().map(|member| locality::region(member)).collect();
+        // A member without a region has the empty name.
         regions.remove("");
         if !region.is_empty() && !regions.contains(region.as_str()) {
             let known = if regions.is_empty() {

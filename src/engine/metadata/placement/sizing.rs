@@ -1,6 +1,8 @@
 //! Decides which shards split. A shard splits if the cluster has too few shards for its nodes and cores, if the shard
 //! is too large, or if it is under sustained load.
 //!
+//! `placement::changes` calls it in each round of planning. A shard's *width* is its number of slots.
+//!
 //! # Contract
 //! Shards cannot be merged again, so every rule errs on the side of waiting. When the cluster needs more shards, all
 //! shards with the most slots are halved, which keeps the shards equal. For example, three shards become 6 on six
@@ -21,24 +23,27 @@ use crate::put_row::PutRow;
 
 /// How long the members must stay the same before shards split for their number or their cores.
 pub(super) const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// The same if the cluster has grown by only one node, which may be about to replace another.
+/// Used instead of [`SETTLE_TIME`] if the cluster has grown by only one node, which may be about to replace another.
 pub(super) const SPARE_NODE_TIME: Duration = Duration::from_secs(300);
-/// Up to this many nodes, their number causes no split. A new cluster has as many shards, unless it asked for fewer.
+/// A cluster of up to this many nodes never splits because of its number of nodes. A new cluster has this many shards,
+/// unless it was created with fewer.
 const NODES_MIN: u32 = 3;
 /// Shards split until no node needs to lead more than this percentage of an equal share of the slots.
 const SHARE_PERCENT_MAX: u32 = 125;
 /// Each node should lead one shard for this many cores of the smallest node, and at least one.
 const CORES_PER_LEADER: u32 = 4;
-/// The most shards per node that cores ask for.
+/// The most shards per node that the rule of [`CORES_PER_LEADER`] can require.
 const LEADERS_PER_NODE_MAX: u32 = 4;
 /// A shard splits above this size, which bounds the time of a move.
 pub const SHARD_BYTES_MAX: u64 = 16 << 30;
-/// How long that size must last. The estimate is too high for a while after a split, a move or a mass deletion.
+/// How long a shard must stay above [`SHARD_BYTES_MAX`] before it splits. The estimate is too high for a while after a
+/// split, a move or a mass deletion.
 pub(super) const OVERSIZED_TIME: Duration = Duration::from_secs(300);
 /// A shard splits if its actor decides for this share of the time, while the cluster has more cores than shards. The
-/// actor also waits for its commits, so this is close to its limit.
+/// actor also waits for its commits, so at this share the actor is close to its maximum throughput.
 const LOAD_MAX: f32 = 0.4;
-/// That is only if each half has this share of the work, because a split cannot divide one busy workflow.
+/// A shard splits for its load only if each half of its slots has at least this share of the work, because a split
+/// cannot divide one busy workflow.
 const HALF_SHARE_MIN: f32 = 0.25;
 /// Splits wait for the base of a backup until it has made no progress for this long.
 pub const BASE_IDLE_MAX: Duration = Duration::from_secs(300);
@@ -127,7 +132,7 @@ pub(super) fn plan(plan: &Plan<'_>, shards: &mut [Shard]) -> Sizing {
 /// If the nodes need more shards, returns how long the members must be stable before those are created.
 pub(super) fn wait_for_nodes(plan: &Plan<'_>) -> Option<Duration> {
     let nodes = steady_nodes(plan).filter(|nodes| *nodes > 1 && is_enabled(plan))?;
-    // The number of shards, if all were as wide as the widest.
+    // The number of shards that there would be if all were as wide as the widest, rounded to the nearest whole number.
     let shares = (u32::from(SLOTS) + plan.widest / 2) / plan.widest;
     let is_uneven = shares < nodes || shares.div_ceil(nodes) * nodes * 100 > shares * SHARE_PERCENT_MAX;
     let leading = plan.observed.nodes.iter().filter(|(node, _)| plan.may_lead(**node));
@@ -138,7 +143,7 @@ pub(super) fn wait_for_nodes(plan: &Plan<'_>) -> Option<Duration> {
     is_needed.then_some(if growth == 1 { SPARE_NODE_TIME } else { SETTLE_TIME })
 }
 
-/// Returns whether splits wait for the base of a backup, which they would make start over.
+/// Returns whether splits wait for the base of a backup, because a split would make its upload start over.
 pub(super) fn waits_for_base(plan: &Plan<'_>) -> bool {
     plan.view.unfinished_base_rows() > 0 && plan.observed.base_idle_for < BASE_IDLE_MAX
 }

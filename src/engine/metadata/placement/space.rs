@@ -1,6 +1,9 @@
 //! Decides whether a node's disk has room for a replica. It uses the same free-space thresholds at which a node begins
 //! to reject work.
 //!
+//! Planning uses it for each move. The admin service calls [`check_space`] before a node leaves or is removed, and
+//! before the replication factor is raised. A [`Room`] is one of those thresholds.
+//!
 //! # Contract
 //! A replica needs twice its size, because its files are compacted again after they arrive. In addition, a move that
 //! restores redundancy or relieves a full disk must leave the target enough space to accept new work. Any other move
@@ -17,7 +20,8 @@ use super::moves::Plan;
 use super::{Observed, ObservedNode};
 use crate::metadata::MetaView;
 
-/// The room that an urgent move leaves on its target, and that any other move does.
+/// The free space that a move must leave on its target: `URGENT` if the move restores redundancy or relieves a full
+/// disk, and otherwise `PLANNED`.
 pub(super) const URGENT: Room = Room::FOR_RECOVERY;
 pub(super) const PLANNED: Room = Room::FOR_NEW_WORK_ABOVE_SHARE;
 
@@ -63,7 +67,8 @@ pub fn check_space(view: &MetaView, observed: &Observed, proposal: Proposal) -> 
     )))
 }
 
-/// Simulates the needed moves that fit. Returns how many more bytes each node needs for its share of the other moves.
+/// Simulates the needed moves for which there is disk space. Returns how many more bytes each node would need to take
+/// its share of the replicas that are still missing.
 fn missing_bytes(mut end: Rehearsal) -> BTreeMap<u64, u64> {
     end.run_needed_moves();
     let view = &end.view;
@@ -82,7 +87,7 @@ fn missing_bytes(mut end: Rehearsal) -> BTreeMap<u64, u64> {
             URGENT
         };
         let is_free = |node: &u64| view.keeps_replicas(*node) && !shard.replicas.contains(node);
-        let lacks = |node: u64| {
+        let shortfall = |node: u64| {
             let added = added.get(&node).copied().unwrap_or(0);
             (
                 observed
@@ -92,14 +97,14 @@ fn missing_bytes(mut end: Rehearsal) -> BTreeMap<u64, u64> {
                 node,
             )
         };
-        let mut targets: Vec<(u64, u64)> = observed.live.iter().copied().filter(is_free).map(lacks).collect();
+        let mut targets: Vec<(u64, u64)> = observed.live.iter().copied().filter(is_free).map(shortfall).collect();
         targets.sort_unstable();
-        for (lacking, node) in targets.into_iter().take(plan.factor().saturating_sub(staying)) {
+        for (short_by, node) in targets.into_iter().take(plan.factor().saturating_sub(staying)) {
             *added.entry(node).or_default() += bytes;
             missing
                 .entry(node)
-                .and_modify(|most| *most = lacking.max(*most))
-                .or_insert(lacking);
+                .and_modify(|most| *most = short_by.max(*most))
+                .or_insert(short_by);
         }
     }
     missing.retain(|_, bytes| *bytes > 0);

@@ -1,4 +1,6 @@
 //! Measures how well a group's voters are spread over regions and zones.
+//!
+//! Placement uses it to choose voters, and matching to rank brokers. A *domain* is a region or a zone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +13,8 @@ use crate::metadata::{MetaView, locality};
 pub fn first_replicas(members: &[Member], shards: usize, factor: usize) -> Vec<Vec<u64>> {
     let domains = Domains::new(members.iter(), BTreeSet::new());
     let mut nodes: Vec<u64> = members.iter().map(|member| member.node_id).collect();
-    // In an order that takes the zones in turn, neighbours make a good group, and all nodes get equal shares.
+    // Arrange the nodes in a ring that alternates between zones. Each shard takes its voters starting at the next
+    // position, so its voters are well spread, and all nodes get equal shares.
     nodes.sort_by_key(|node| domains.place(*node));
     let mut ring = domains.choose(nodes, members.len());
     let next = |_| {
@@ -22,7 +25,7 @@ pub fn first_replicas(members: &[Member], shards: usize, factor: usize) -> Vec<V
     (0..shards).map(next).collect()
 }
 
-/// How much a group's voters have in common. Less is better, and the fields are in order of importance.
+/// How many of a group's voters share a region or a zone. Less is better, and the fields are in order of importance.
 ///
 /// Each field is a convex function of the number of voters in a domain, and domains nest. So adding the best voter one
 /// at a time finds the best group, and so does swapping one voter at a time while that is an improvement.
@@ -31,7 +34,7 @@ pub(super) struct Crowding {
     /// The pairs of voters that share a region.
     pub region_pairs: usize,
     /// Whether no voter is in the preferred region.
-    pub lacks_home: bool,
+    pub is_away_from_home: bool,
     /// The pairs of voters that share a zone.
     pub zone_pairs: usize,
 }
@@ -79,7 +82,7 @@ impl Domains {
 
     pub(super) fn crowding(&self, voters: impl IntoIterator<Item = u64>) -> Crowding {
         let mut crowding = Crowding {
-            lacks_home: true,
+            is_away_from_home: true,
             ..Crowding::default()
         };
         let mut seen: Vec<Place> = Vec::new();
@@ -87,7 +90,7 @@ impl Domains {
             let place = self.place(node);
             crowding.region_pairs += seen.iter().filter(|other| other.0 == place.0).count();
             crowding.zone_pairs += seen.iter().filter(|other| **other == place).count();
-            crowding.lacks_home &= !self.is_home(node);
+            crowding.is_away_from_home &= !self.is_home(node);
             seen.push(place);
         }
         crowding
@@ -107,7 +110,8 @@ impl Domains {
         )
     }
 
-    /// Returns the `count` best spread of `candidates`, in the order of choice. The earlier of two equals wins.
+    /// Returns the `count` nodes of `candidates` that are best spread, in the order of choice. Of two equally good
+    /// candidates, the earlier one wins.
     pub fn choose(&self, mut candidates: Vec<u64>, count: usize) -> Vec<u64> {
         let mut chosen: Vec<u64> = Vec::new();
         while chosen.len() < count {

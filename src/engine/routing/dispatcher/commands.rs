@@ -1,4 +1,6 @@
-//! Sends commands to workers, as Nexus tasks on their control queues.
+//! Sends commands to workers, as Nexus tasks on their *control queues*. A worker polls its control queue only for such
+//! commands. The only command is the cancellation of activity attempts, which a shard requests after the step that
+//! canceled them.
 
 use std::time::Duration;
 
@@ -43,7 +45,8 @@ impl TaskDispatcher {
     }
 
     fn cancel_request(&self, attempts: &[ActivityTaskToken]) -> Request {
-        // A worker finds the attempt by comparing bytes. Sealing is deterministic, so these are the bytes that it has.
+        // A worker finds the attempt by comparing bytes. Signing a token is deterministic, so these are the same bytes
+        // as the task token that the worker received.
         let cancel = |token: &ActivityTaskToken| CancelActivityCommand {
             task_token: self.tokens.seal(token),
         };

@@ -1,4 +1,5 @@
-//! Asks brokers for the state of task queues that have a concurrency limit.
+//! Asks brokers for the state of task queues that have a concurrency limit, and for the state of workflow limits. The
+//! admin service's handlers call this.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ use super::TaskDispatcher;
 use crate::routing::errors::reason_of;
 
 impl TaskDispatcher {
-    /// Returns the state of queues of one namespace, by queue name, or the node id of a broker that does not respond.
+    /// Returns the state of queues of one namespace, by queue name. If a queue's broker does not respond, that queue's
+    /// entry is an error with the broker's node id.
     pub async fn describe_limits(
         &self,
         request: DescribeLimits,
@@ -42,7 +44,8 @@ impl TaskDispatcher {
         described
     }
 
-    /// Returns the state of the workflow limits that `request` names in its only queue.
+    /// Returns the state of the workflow limits that `request` names. The request's only queue is the namespace's start
+    /// queue.
     ///
     /// # Errors
     /// The node id of the broker, if it does not respond.

@@ -137,7 +137,8 @@ impl TaskDispatcher {
         }
     }
 
-    /// Offers a task and waits for its result. Until a worker takes the task, it follows the queue's routing.
+    /// Offers a task and waits for its result. Until a worker takes the task, the task is offered again whenever the
+    /// deployment version that it goes to changes.
     async fn run_nexus_task(&self, namespace_id: &str, queue: &str, task: NexusTask) -> Option<Outcome> {
         // A task belongs to no workflow, so a random id decides on which side of a ramp it falls.
         let ramp_id = new_id(&*self.entropy);

@@ -1,4 +1,5 @@
-//! Undoes a task's start if the task reaches this node after the poll it was matched with has ended.
+//! Undoes a task's start if the task reaches this node after the poll it was matched with has ended. The task can then
+//! go to another poll, instead of waiting for its timeout.
 
 use std::time::Duration;
 

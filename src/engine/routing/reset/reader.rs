@@ -4,7 +4,8 @@
 //!
 //! # Contract
 //! The reader holds one page of history and one chunk in memory, and charges both to the namespace. A chunk ends
-//! between two stored batches, unless a single batch is larger than a chunk.
+//! between two stored event batches, unless a single batch is larger than a chunk. `reset.rs` sends each chunk to the
+//! entity as one input.
 
 use std::collections::VecDeque;
 
@@ -38,7 +39,8 @@ const PAGE_EVENTS_MAX: usize = 1_024;
 pub(super) struct ChunkSize {
     events: usize,
     bytes: usize,
-    /// Bounds the work that an interrupted reset loses while it finds nothing to reapply.
+    /// Maximum number of history reads for one chunk. Events that are not reapplied do not fill a chunk, so this bounds
+    /// the work that an interrupted reset loses while it finds nothing to reapply.
     reads: usize,
 }
 
@@ -47,7 +49,8 @@ pub(super) struct ChunkSize {
 pub(super) struct Chunk {
     /// Batches from before the reset point.
     pub copied: Vec<History>,
-    /// Later events, by run id. Where a run ends, the last one only stands for the run's last event.
+    /// Later events, by run id. If a run ends within the chunk, its last entry is a placeholder with only the id of the
+    /// run's last event, and how the run closed.
     pub later: Vec<(String, Vec<HistoryEvent>)>,
     /// The size of all events, and of those in the last copied batch.
     total: Amount,
@@ -201,7 +204,8 @@ impl<'a> Reader<'a> {
         self.move_to(run_id.clone(), event_id).await
     }
 
-    /// Ends the charge for the last chunk. The shard charges an input itself.
+    /// Ends the charge for the last chunk. Call this before sending the chunk, because the shard charges an input
+    /// itself.
     pub fn release(&mut self) {
         self.chunk_charge.resize(0);
     }
@@ -251,7 +255,8 @@ impl<'a> Reader<'a> {
                 .unwrap_or_default();
             bytes += encoded.len();
             if bytes > MESSAGE_BYTES_MAX {
-                let message = "Too many bytes are on their way to other workflows at the reset point; choose another.";
+                let message = "The requests to other workflows that are pending at the reset point are too large; \
+                               choose another reset point.";
                 return Err(reply::invalid_argument(message));
             }
             events.push(self.decode(&encoded)?);
@@ -259,7 +264,7 @@ impl<'a> Reader<'a> {
         Ok(events)
     }
 
-    /// Planted bug: takes the current run's remaining events for read.
+    /// Only for a planted bug: skips the current run's remaining events as if they had been read.
     pub async fn skip_rest(&mut self, mut chunk: Chunk) -> Result<Chunk> {
         self.move_to(self.run.run_id.clone(), self.run.next_event_id).await?;
         self.end_run(&mut chunk).await?;
@@ -271,7 +276,7 @@ impl<'a> Reader<'a> {
             workflow_id: self.entity.encoded_id.clone(),
             run_id,
         };
-        // The reset point may be a workflow task that has only just started.
+        // The reset point may be a workflow task that has only just started, so have its soft start persisted first.
         let head = HistoryHead {
             execution: Some(execution),
             with_start: true,
@@ -293,7 +298,8 @@ impl<'a> Reader<'a> {
         };
         let mut successor = None;
         if !self.run.running {
-            // All other ways to close are alike for a reset.
+            // A reset treats every way to close alike, except continue-as-new. So record a termination unless the run
+            // has continued.
             last.set_event_type(EventType::WorkflowExecutionTerminated);
             if let Some(Attributes::WorkflowExecutionContinuedAsNewEventAttributes(continued)) = self
                 .history
@@ -419,6 +425,6 @@ impl<'a> Reader<'a> {
 fn missing(event_id: i64) -> bristlecone_proto::entity::Rejection {
     reply::plain(
         reply::code::DATA_LOSS,
-        format!("event {event_id} is missing from the stored history"),
+        format!("event {event_id} is missing from the stored history, so the workflow cannot be reset"),
     )
 }

@@ -1,4 +1,5 @@
-//! Verifies or rebuilds the visibility index, in slices of a few thousand rows.
+//! Verifies or rebuilds the visibility index, in *slices* of a few thousand rows of one slot. This check is called an
+//! *audit*, and has nothing to do with the audit log. `src/engine/visibility/audit.rs` compares the rows.
 //!
 //! # Contract
 //! The leader of the slot's shard checks a snapshot that it takes after a read barrier. A rebuild sends its corrections
@@ -164,7 +165,7 @@ impl VisibilityClient {
     }
 }
 
-/// Rewrites the rows that an audit has found to be wrong. Returns `None` if the shard did not.
+/// Rewrites the rows that an audit has found to be wrong. Returns `None` if a call to the shard failed.
 async fn reindex(shard: &Shard, slot: Slot, audit: Audit, deadline: Instant) -> Option<()> {
     let records = audit
         .suspects

@@ -1,10 +1,11 @@
 //! Searches a shard that this node leads, without letting expensive searches delay cheap ones.
 //!
 //! # Contract
-//! A search runs in time slices of about 50 ms. One slice is usually enough if the search can use an index. If its
-//! first slices show that it will need many more, it is classified as *slow*. Slow searches share at most half of the
-//! cores. Slow and other searches have separate queues, and within each queue namespaces take turns. A search is
-//! canceled when its caller stops waiting.
+//! A search runs in *slices*, each of which is limited by time and by *cost*, measured in index rows visited. A slice
+//! of a slow search takes about 50 ms. One slice is usually enough if the search can use an index. If its first slices
+//! show that it will need many more, it is classified as *slow*. Slow searches share at most half of the cores. Slow
+//! and other searches have separate queues, and within each queue namespaces take turns. A search is canceled when its
+//! caller stops waiting.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,11 +32,12 @@ use crate::routing::errors::unavailable;
 use crate::routing::fan_out::owned_slots;
 use crate::visibility::{Limit, SearchError, ShardSearch, Slice};
 
-/// The cost and time of a slice of a search that is not slow. The time allows for a cold disk.
+/// The limits on the cost and the time of one slice of a search that is not slow. The time allows for a cold disk.
 const FIRST_SLICE: (u64, Duration) = (100_000, Duration::from_secs(1));
 /// A search whose expected cost on one shard exceeds this is slow. If a single slot costs twice as much, or takes twice
 /// the time of a slice, the search is abandoned and starts over as a slow search.
 const CHEAP_COST_MAX: u64 = 600_000;
+/// The limits on the cost and the time of one slice of a slow search.
 const SLOW_SLICE: (u64, Duration) = (150_000, Duration::from_millis(50));
 /// The memory of a waiting search besides its page and its filter.
 const WAITING_BYTES: usize = 32 << 10;
@@ -54,7 +56,7 @@ pub(super) struct Pools {
 #[derive(Debug)]
 struct Pool {
     permits: Arc<Semaphore>,
-    /// A search waits for a permit only while it holds the lock of its namespace.
+    /// A search waits for a permit only while it holds the lock of its namespace, so namespaces take turns.
     namespaces: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
@@ -98,7 +100,8 @@ impl VisibilityClient {
             Ok(Ok(Some(page))) => response::Kind::List(page),
             Ok(Ok(None)) => self.router.not_leader(group_id),
             Ok(Err(rejection)) => response::Kind::Failed(rejection),
-            // A search that was only slowed by others, or by the disk, may succeed later.
+            // Blame the query only if its own cost was high. A search that was only slowed by others, or by the disk,
+            // may succeed later, so it gets a retryable error.
             Err(_) if cost >= CHEAP_COST_MAX => response::Kind::Failed(too_expensive(is_count)),
             Err(_) => response::Kind::Failed(unavailable(&format!("shard {group_id} is busy with searches; retry"))),
         }
@@ -139,7 +142,11 @@ impl VisibilityClient {
                 Ok(Outcome::Searched(search)) if search.rest().is_empty() => return Ok(Some(search.into_page())),
                 Ok(Outcome::Searched(search)) => Some(search),
                 Ok(Outcome::NotOwner) => return Ok(None),
-                Ok(Outcome::InvalidQuery) => return Err(reply::invalid_argument("invalid query")),
+                Ok(Outcome::InvalidQuery) => {
+                    return Err(reply::invalid_argument(
+                        "invalid query: the shard's leader cannot parse it",
+                    ));
+                }
                 Err(SearchError::Store(error)) => return Err(self.store.read_failed(&error)),
                 Err(SearchError::TooLong | SearchError::Canceled | SearchError::OverBudget) => None,
             };
@@ -165,7 +172,8 @@ impl VisibilityClient {
                     .responses
                     .try_charge(Tenant::of(&list.namespace_id), waiting_bytes, Priority::Waiter);
             match waiting {
-                // Without the memory to wait in, a slow search keeps its turn, and another one starts over.
+                // The memory budget cannot hold the search's state while it waits for its next turn. A slow search then
+                // keeps its permit and continues. Any other search drops its state, and starts over as a slow search.
                 Err(_) if was_slow => continue,
                 Err(_) => {
                     state = None;
@@ -230,7 +238,7 @@ impl Forecast {
     fn after_slice(&mut self, time: Duration, slots: usize, left: usize) -> Duration {
         let number = |slots: usize| u32::try_from(slots).unwrap_or(u32::MAX);
         self.slices += 1;
-        // The fastest counts, because one workflow id can put most of the runs into a single slot.
+        // Use the fastest time per slot so far, because one workflow id can put most of the runs into a single slot.
         self.fastest_slot = self
             .fastest_slot
             .into_iter()
@@ -274,7 +282,8 @@ fn run_slice(
     let mut search = match (state, owned_slots(view, group_id, asked)?) {
         (None, None) => return Ok(Outcome::NotOwner),
         (None, Some(owned)) => {
-            // Thousands of searches may be queued, and a parsed filter takes many times more memory than its text.
+            // Thousands of searches may be queued, and a parsed filter takes many times more memory than its text. So
+            // parse it only now, when the search runs.
             let Ok(filter) = Filter::from_text(&list.query) else {
                 return Ok(Outcome::InvalidQuery);
             };
@@ -290,7 +299,8 @@ fn run_slice(
                 .with_routing(meta),
             )
         }
-        // The shard has split meanwhile. The caller asks the new owner for the rest.
+        // If the shard has split since the last slice, end at the slots that it still owns. The caller asks the new
+        // owner for the rest.
         (Some(mut search), owned) => {
             search.end_at(owned.map_or(0, |owned| owned.end));
             search
@@ -309,7 +319,8 @@ fn unsupported_index(version: u32) -> Rejection {
     ))
 }
 
-/// The error is final, because an SDK would otherwise repeat the search until its own deadline hides the advice.
+/// Returns the error for a search that is too expensive. The error is not retryable, because an SDK would otherwise
+/// repeat the search until its own deadline hides the advice.
 fn too_expensive(is_count: bool) -> Rejection {
     let advice = "narrow it with a range of StartTime or CloseTime, or with `=` on a selective attribute, or allow the \
                   call more time";

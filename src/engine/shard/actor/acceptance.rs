@@ -1,7 +1,8 @@
 //! Decides from the cluster's metadata whether a message may run, must be rejected, or must wait.
 //!
 //! The actor calls [`verdict`] before it passes a message to the state machine. Frontends make similar checks, but
-//! their metadata may be stale, so the guarantees depend on the checks here.
+//! their metadata may be stale, so the guarantees depend on the checks here. A migrating namespace is *sealed* just
+//! before the cutover.
 //!
 //! # Contract
 //! There are three checks, in this order:
@@ -19,7 +20,7 @@
 //!
 //! A message that fails a check first waits for a metadata read barrier and is then checked again, so it is never
 //! rejected because of a hold or phase that has already ended. A new restriction is guaranteed to apply once the shard
-//! has been fenced (`shard::freshness`).
+//! has been *fenced*: it has committed an entry that forbids serving it with older metadata (`shard::freshness`).
 //!
 //! A migration fences the shards after it seals the namespace, but not after it commits the cutover. A leader that
 //! still sees the namespace as sealed could therefore let a deposed copier overwrite changes made since the cutover.
@@ -81,14 +82,16 @@ pub(super) fn verdict(meta: &MetaView, message: &ShardMessage, freshness: Freshn
         && let Some(hold) = meta.hold()
         && mildest_rejecting_hold(input).is_some_and(|mildest| hold >= mildest)
     {
-        // The hold of a replaced cluster is not replicated, and the meta group may have no quorum for a barrier.
+        // The hold of a replaced cluster is not replicated, and the meta group may have no quorum for a barrier. So
+        // reject without a barrier in that case.
         if may_be_stale && hold != HoldKind::Replaced {
             return Verdict::Wait(Check::Hold);
         }
         return Verdict::Reject(Box::new(reply::rejected(hold.rejection())));
     }
 
-    // An export waits until no outbox message is in flight, and a busy schedule would keep sending new messages.
+    // An export waits until no outbox message is in flight, and a busy schedule would keep sending new messages. So
+    // stop the timers of schedules meanwhile.
     if is_wake(&message.body) && entity.kind() == EntityKind::Schedule && phase == Some(Phase::ExportQuiescing) {
         return Verdict::PostponeWake;
     }
@@ -169,11 +172,12 @@ fn migration_refusal(namespace: Option<&NamespaceEntry>, entity: &EntityId, inpu
         Kind::ClearDirtyMarker(_) => None,
         Kind::Import(import) if import.is_copy => (!phase.is_importing()).then(|| not_now("is not being copied")),
         Kind::Import(_) if namespace.is_none() => Some(reply::rejected(reply::namespace_not_found(&entity.namespace))),
-        // The export may have passed the time at which the restored run closed.
+        // An export reads closed runs in the order of their close times. It may have passed the time at which the
+        // restored run closed, and would then miss that run.
         Kind::Import(_) if phase.is_exporting() => Some(not_now("is being exported")),
         Kind::Import(_) => (phase.is_held() && phase != Phase::Restoring).then(|| not_now("is held for a migration")),
         _ if !phase.is_held() => None,
-        // Only the cluster's own jobs leave out the namespace's name.
+        // Accept a deletion by the cluster itself. Only the cluster's own jobs leave out the namespace's name.
         Kind::Delete(_)
             if entity.namespace.is_empty()
                 && (phase == Phase::Discarding || namespace.is_some_and(NamespaceEntry::is_deleted)) =>

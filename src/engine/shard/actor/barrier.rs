@@ -1,8 +1,7 @@
 //! Makes a message wait until this node's metadata is known to be current, and commits fences.
 //!
-//! A metadata *read barrier* checks with the meta group's quorum that this node has applied every committed change. A
-//! *fence* is an entry in the shard's log after which no leader may serve the shard with older metadata.
-//! `shard::freshness` explains when each is needed.
+//! A *fence* is an entry in the shard's log after which no leader may serve the shard with older metadata.
+//! `shard::freshness` explains when a fence or a metadata read barrier is needed.
 
 use bristlecone_proto::entity::reply::Kind;
 use bristlecone_proto::reply;

@@ -22,7 +22,8 @@ use crate::shard::{CallError, outbox};
 const READY_MAX: usize = 4_096;
 
 impl Actor {
-    /// Lets a small batch wait for more messages, if `group_commit.rs` allows it. Soft starts are delivered meanwhile.
+    /// Lets a small batch wait for more messages, so that they share one commit, if `shard::group_commit` allows it.
+    /// Soft starts are delivered meanwhile.
     pub(super) async fn wait_for_more_messages(&mut self) {
         if can_wait(&self.ready)
             && let Some(until) = self.batch.commits.pause_until(Instant::now())
@@ -43,7 +44,8 @@ impl Actor {
     /// Commits the pending batch and performs its effects. While the commit is in flight, the actor keeps loading
     /// entities and delivering soft starts, but decides nothing that writes.
     pub(super) async fn commit(&mut self) -> Result<(), EpochEndReason> {
-        // The next import is decided only after this batch is applied, so it will find these run ids in the store.
+        // The next import is decided only after this batch is applied, so it will find these run ids in the store, and
+        // they need not be remembered.
         self.batch.imported_runs.clear();
         if self.batch.pending.is_empty() {
             self.batch.commits.set_busy(false, Instant::now());
@@ -242,7 +244,7 @@ impl Actor {
     }
 }
 
-/// Notes a batch's commit in the record of each traced request that waited for it.
+/// Notes a batch's commit in the trace of each traced request that waited for it.
 fn trace_commit(effects: &Effects, began: Instant, bytes: usize, outcome: &Result<Option<u64>, EpochEndReason>) {
     let requests = effects.requests().count();
     let index = outcome.as_ref().ok().copied().flatten();

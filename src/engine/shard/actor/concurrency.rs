@@ -1,7 +1,7 @@
 //! Enforces concurrency limits when a broker *claims* a task, that is, asks the shard to start it.
 //!
-//! On a limited queue, a claim needs a single-use *ticket* from the queue's *owner*, which is the one broker that the
-//! shard has recorded for the queue. A started attempt holds a *permit*. The rules are in `shard::permits`.
+//! On a limited queue, a claim needs a single-use ticket from the queue's *owner*, which is the one broker that the
+//! shard has recorded for the queue. A started attempt holds a permit. The rules are in `shard::permits`.
 
 use bristlecone_machine::Row;
 use bristlecone_proto::Required;
@@ -39,7 +39,8 @@ impl Actor {
                 .mirrors
                 .permits
                 .permits(&LimitedQueue::of(&claim.queue), limit, ticket),
-            // Either the claim is a repetition, or the broker's metadata differs from this node's.
+            // The claim has no ticket for a limited queue, or a ticket for an unlimited one. Either the claim is a
+            // repetition, or the broker's metadata differs from this node's.
             (Some(_), None) | (None, Some(_)) => false,
         };
 
@@ -52,7 +53,8 @@ impl Actor {
             return true;
         }
 
-        // Without a ticket, the claim can still be told that the task is gone or has started for its poll.
+        // Without a valid ticket, refuse the claim only if its activity still waits to start. Otherwise let the step
+        // run, so that the broker learns that the task is gone or has already started for this poll.
         let run = self
             .entities
             .loaded(key)
@@ -111,12 +113,13 @@ impl Actor {
                 .pending
                 .rows()
                 .put_row(self.slots.start, &owner_key(&queue), &owner);
-            // A later leader that did not know of the limit would ignore it, and delete the owner.
+            // A later leader that did not know of the limit would ignore it, and delete the owner. So fence the shard,
+            // which keeps any node with older metadata from serving it.
             if is_first {
                 self.batch.pending.fence(self.ctx.metadata.applied());
             }
 
-            // The broker drops a shard's tasks while it waits for the shard's counts.
+            // The broker drops a shard's tasks while it waits for the shard's counts, so offer the tasks again.
             self.mirrors.backlog.set_limits(view.concurrency_limits());
             self.mirrors.backlog.reoffer_queue(&key);
             self.mirrors.backlog.report_all_spilled(&key);
@@ -124,7 +127,7 @@ impl Actor {
         }
     }
 
-    /// Deletes the owners of removed limits, and schedules a report for each of the others.
+    /// Deletes the owners of removed limits, and schedules a report for each queue that still has an owner.
     pub(super) fn refresh_permits(&mut self) {
         let limits = self.ctx.meta.borrow().concurrency_limits().clone();
         self.mirrors.backlog.set_limits(&limits);
@@ -150,7 +153,8 @@ impl Actor {
         }
     }
 
-    /// Reports the flows that the backlog has spilled or recalled. Call this after its offers have been sent.
+    /// Tells brokers which fairness keys the backlog has *spilled* (dropped from memory) or *recalled* (read back).
+    /// Call this after the backlog's offers have been sent.
     pub(super) fn report_spilled(&mut self) {
         for (key, flows) in self.mirrors.backlog.take_spill_changes() {
             self.mirrors.permits.report_spilled(LimitedQueue::of(&key), flows);
@@ -161,7 +165,8 @@ impl Actor {
     /// Frees the permits of an entity that can no longer end its attempts, because it is quarantined or erased.
     pub(super) fn free_permits(&mut self, key: &EntityKey) {
         let rows = if self.mirrors.permits.is_unread() {
-            // This is rare, and the deletions belong in the same batch, so read the entity's slot here.
+            // The permit rows are still being read in the background. This case is rare, and the deletions belong in
+            // the current batch, so read the entity's slot on the actor's own thread.
             let stored = Permits::read(&*self.ctx.store, &[key.slot()]);
             stored
                 .inspect_err(|error| self.ctx.read_failures.report(error))

@@ -1,4 +1,7 @@
 //! Decides one message: loads missing runs, runs the state machine, and updates the components to match.
+//!
+//! The actor's loop calls `decide` for each message whose entity is loaded. A message that needs more rows or a
+//! metadata read barrier is queued again, and decided later.
 
 mod batch;
 mod claim;
@@ -33,14 +36,16 @@ use crate::shard::{CallError, EntityKey};
 
 /// Delay before retrying a failed wake.
 const WAKE_RETRY_NANOS: i64 = 1_000_000_000;
-/// The delay if a quota or a full disk caused the failure. It is longer, because all runs of the namespace are
-/// affected.
+/// Delay before retrying a wake that failed because of a quota or a full disk. It is longer, because all runs of the
+/// namespace are affected.
 const WAKE_RETRY_NANOS_NO_ROOM: i64 = 10_000_000_000;
 
 impl Actor {
     /// Decides one ready message.
     pub(super) fn decide(&mut self, message: ShardMessage) {
         let key = EntityKey::of(&message.entity);
+        // Count the decisions in each half of the slots, so that placement can tell whether a split would divide the
+        // load.
         let [lower, upper] = &mut self.meters.decisions;
         let half = if key.slot() < self.slots.start.midpoint(self.slots.end) {
             lower
@@ -58,8 +63,9 @@ impl Actor {
             Turn::Idle | Turn::Ready => Freshness::MayBeStale,
         };
 
-        // Drop the wakes of a frozen namespace; their deadline rows are read again when it resumes. The exception is a
-        // soft deadline, which exists only in memory and would be lost.
+        // Drop the wakes of a frozen namespace, which is one that is held or soft-deleted. Its deadline rows are read
+        // again when it resumes. The exception is the deadline for persisting a soft start, which exists only in memory
+        // and would be lost.
         if is_wake(&message.body)
             && self.mirrors.deadlines.is_frozen(&key)
             && machine::deadline(&cached.entity).soft.is_none()
@@ -268,7 +274,8 @@ impl Actor {
             }
         }
         if let Some(input::Kind::UndoWorkflowTaskStart(undo)) = &input.kind {
-            // An undo can arrive twice, and the task may have been started for another poll in between.
+            // An undo can arrive twice, and the task may have been started for another poll in between. So make the
+            // task available again only if it has no soft start now.
             let run = self
                 .entities
                 .loaded(key)
@@ -293,7 +300,8 @@ impl Actor {
     fn input_failed(&mut self, key: &EntityKey, message: ShardMessage, error: CallError) {
         match error {
             CallError::StaleMetadata => {
-                // The wake was counted as finished, but it is queued again.
+                // `decide_input` has counted the wake as finished. It is now queued again, so count it as in flight
+                // again.
                 if is_wake(&message.body) {
                     self.upkeep.wakes.queued();
                 }
@@ -328,8 +336,9 @@ impl Actor {
     }
 }
 
-/// Returns when a message from another entity expires. After that, its receipt may have been deleted, so it could be
-/// applied twice. The calls of clients and batch jobs do not expire.
+/// Returns when a message from another entity expires. After that time, the receipt by which the receiver recognizes a
+/// duplicate may have been deleted, so the message could be applied twice. The calls of clients and batch jobs do not
+/// expire.
 fn valid_until(body: &Body) -> Option<UnixNanos> {
     let Body::Input { input, .. } = body else { return None };
     input

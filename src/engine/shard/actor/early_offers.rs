@@ -4,11 +4,12 @@
 //! # Contract
 //! A claim never succeeds on uncommitted state. It waits until the batch is applied. A workflow task then starts
 //! immediately, because the commit has renewed the leader's lease (`decide/soft.rs`). If the commit fails, the epoch
-//! ends and the claim is dropped. The broker may keep the offer, so a later epoch checks that its own task is the one
-//! that was offered.
+//! ends and the claim is dropped. The broker may keep the offer, so a later epoch checks that the task which it has
+//! scheduled is the one that was offered.
 //!
 //! A waiting claim occupies a poll. So if a commit takes much longer than the previous one, its claims are released,
-//! and their tasks are offered again after it. While commits are delayed to save CPU time, nothing is offered early.
+//! and their tasks are offered again after the commit. While commits are delayed to save CPU time
+//! (`shard::group_commit`), nothing is offered early.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -32,8 +33,9 @@ const WAIT_MAX: Duration = Duration::from_millis(400);
 pub(super) struct EarlyOffers {
     /// The unclaimed tasks, as (run id, scheduled event id).
     tasks: BTreeSet<(String, i64)>,
-    /// At most one for each task.
+    /// The claims that wait for the commit, at most one for each task.
     claims: Vec<ShardMessage>,
+    /// When the waiting claims are released, unless the commit has ended by then.
     until: Option<Instant>,
 }
 
@@ -103,7 +105,7 @@ impl Actor {
         }
     }
 
-    /// Frees the polls of the waiting claims for the tasks of other shards.
+    /// Gives up the waiting claims, so that the broker can match their polls with the tasks of other shards.
     pub(super) fn release_early_claims(&mut self) {
         for message in std::mem::take(&mut self.batch.early_offers.claims) {
             if let Body::Input {
@@ -120,8 +122,9 @@ impl Actor {
         }
     }
 
-    /// Returns whether a claim is for an early offer whose event has scheduled another task instead. That happens if
-    /// the batch failed and the worker ran again, so the poll may even be for another queue.
+    /// Returns whether a claim is for an early offer from a batch that failed, and the offered event id now belongs to
+    /// a different task. That happens if the worker ran its workflow task again and sent other commands, so the poll
+    /// may even be for another queue.
     pub(super) fn is_from_failed_batch(&mut self, key: &EntityKey, claim: &Claim) -> bool {
         let task = &claim.task;
         if !task.is_early || planted!(FailedOfferClaimed) {

@@ -1,4 +1,7 @@
 //! Plans and applies erasures, which delete a run or an entity without the state machine. See `shard::erase`.
+//!
+//! An erasure is the fallback for an entity that is quarantined or a run that is corrupt. A background task first reads
+//! which keys to delete (the *plan*), while the entity's messages wait. The actor then adds the plan to its batch.
 
 use std::collections::BTreeSet;
 
@@ -167,7 +170,8 @@ impl Actor {
         for run_id in run_ids {
             cached.entity.runs.remove(&run_id);
             cached.faults.corrupt_runs.remove(&run_id);
-            // The store still has its rows until the batch is applied.
+            // The store still has the run's rows until the batch is applied, so remember that the run is gone.
+            // Otherwise it could be loaded again.
             cached.unknown_runs.insert(run_id);
         }
         if let Some(left) = left {

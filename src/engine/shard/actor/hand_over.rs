@@ -1,14 +1,13 @@
 //! Preserves soft starts when an epoch ends.
 //!
-//! A *soft start* is the start of a workflow task that is recorded only in the leader's memory and in the task token.
-//! If the next epoch did not know of it, it would give the task to a second worker.
+//! If the next epoch did not know of a soft start, it would give the task to a second worker.
 //!
 //! # Contract
 //! | The epoch ends because | Its soft starts, including those of speculative tasks |
 //! | --- | --- |
 //! | the shard is paused for a transfer or a stop, is split, or a hold begins | are persisted first |
 //! | a commit failed, and this node leads next | are *inherited*: restored when their entities load, then persisted |
-//! | another node was elected, or this one crashed | are lost. A worker's token stays valid until its run changes |
+//! | another node was elected, or this node crashed | are lost. A worker's token stays valid until its run changes |
 
 use std::collections::HashMap;
 
@@ -33,7 +32,8 @@ impl Actor {
             return;
         }
         for (key, task) in starts {
-            // After a split, some entities belong to the new shard. This actor would wait forever for them to load.
+            // After a split, some entities belong to the new shard. This actor would wait forever for them to load, so
+            // skip them.
             if self.slots.contains(&key.slot()) {
                 let persist = ShardMessage::one_way(key.to_id(), persist_start());
                 self.phase.inherit_start(key, task);

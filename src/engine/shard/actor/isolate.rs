@@ -1,5 +1,6 @@
 //! Moves entities into and out of quarantine, and keeps the messages of quarantined entities from reaching the state
-//! machine. The rules are in `shard::quarantine`.
+//! machine. The actor calls `screen` before each step. An operator's *release* ends a quarantine, and an *erasure*
+//! deletes rows by their keys, without the state machine. The rules are in `shard::quarantine`.
 
 use bristlecone_machine as machine;
 use bristlecone_machine::Row;
@@ -26,7 +27,7 @@ impl Actor {
             return Some(message);
         };
         if let Some(reason) = cached.quarantine_reason().map(str::to_string) {
-            // Corruption that was only just found has no row in the quarantine index yet.
+            // Corruption that was only just found has no row in the quarantine index yet, so write that row now.
             if !cached.faults.is_indexed() {
                 self.quarantine(key, &reason);
             }
@@ -52,10 +53,11 @@ impl Actor {
             return Some(message);
         };
         match &message.body {
-            // A corrupt run cannot show that it is archived, so only an explicit deletion removes it.
+            // A corrupt run cannot show that it is archived, so retention skips it and only an explicit deletion
+            // removes it.
             body if Target::of_purge(body).is_some() && self.is_archived_first(&message.entity) => {}
             body if Target::of_deletion(body).is_some() || Target::of_purge(body).is_some() => self.erase(key, message),
-            // Internal messages treat a corrupt closed run as if it were deleted.
+            // Let internal messages run: the state machine treats a corrupt closed run as if it were deleted.
             Body::Input { input, respond }
                 if input.internal_origin().is_some_and(|origin| origin.batch_job == 0)
                     || !matches!(respond, ReplyTo::Caller(_)) =>
@@ -157,7 +159,8 @@ impl Actor {
         error
     }
 
-    /// Deletes task rows, which would otherwise permanently occupy their queue's offer window.
+    /// Deletes task rows, because a queue offers only a limited number of tasks at a time, and these would be among
+    /// them forever.
     fn remove_tasks(&mut self, key: &EntityKey, tasks: Vec<TaskKey>) {
         let limits = self.proposer.limits();
         let Some(cached) = self.entities.loaded(key) else {
@@ -170,7 +173,7 @@ impl Actor {
                 task: None,
             })
             .collect();
-        // If they do not fit into this batch, each is deleted when it is claimed.
+        // If the deletions do not fit into this batch, each task is deleted when it is claimed.
         if limits
             .append(key.slot(), &cached.entity, &rows, self.batch.pending.rows())
             .is_ok()

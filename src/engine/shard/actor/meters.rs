@@ -3,7 +3,7 @@
 use bristlecone_base::prometheus::Operation;
 use metrics::{Counter, counter};
 
-/// Resolved once per epoch.
+/// The handles are looked up once per epoch, and not for each message.
 #[derive(Debug)]
 pub(super) struct Meters {
     pub cache_requests: Counter,
@@ -11,7 +11,8 @@ pub(super) struct Meters {
     pub commits_delayed: Counter,
     pub tasks_without_barrier: Counter,
     pub wakes: Operation,
-    /// The decisions of the current batch, in the lower and in the upper half of the slots.
+    /// The number of messages decided in the current batch, in the lower and in the upper half of the shard's slots.
+    /// The shard's status reports the ratio, which shows whether a split would divide the load.
     pub decisions: [u32; 2],
 }
 

@@ -21,8 +21,9 @@ impl Actor {
         meta.frozen_namespaces().contains(id) && meta.namespace_by_id(id).is_some_and(|entry| entry.is_held())
     }
 
-    /// Stops the timers of the frozen namespaces. When a namespace is no longer frozen, offers its tasks again, because
-    /// their claims were refused. Timers then wait briefly, so that delayed heartbeats can arrive first.
+    /// Stops the timers of the *frozen* namespaces, which are those that are held or soft-deleted. When a namespace is
+    /// no longer frozen, offers its tasks again, because their claims were refused. Timers then wait briefly, so that
+    /// delayed heartbeats can arrive first.
     pub(super) fn follow_frozen_namespaces(&mut self) {
         if self
             .mirrors
@@ -81,7 +82,8 @@ impl Actor {
                 return Err(CallError::Busy);
             }
         };
-        // The store does not yet have the changes of the pending batch, which may add this run or delete it.
+        // The store does not yet have the changes of the pending batch, which may add this run or delete it. In that
+        // case, make the caller retry.
         if (is_stored && cached.in_flight) || !self.batch.imported_runs.insert((key.slot(), part.run_id.clone())) {
             return Err(CallError::Busy);
         }

@@ -21,7 +21,7 @@ use crate::shard::{EntityKey, ShardContext};
 const EXPIRE_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Actor {
-    /// Sends the backlog's pending offers and starts its refills.
+    /// Sends the backlog's pending offers, and starts the reads of further task rows (*refills*) that it needs.
     pub(super) fn dispatch_backlog(&mut self) {
         let meta = Arc::clone(&self.ctx.meta.borrow());
         if self.mirrors.backlog.reroute(&meta) {
@@ -61,7 +61,8 @@ impl Actor {
         }
         self.count_permits(wanted.counts);
         if !wanted.queues.is_empty() {
-            // A broker requests a queue when its limit is removed.
+            // A broker requests a queue's offers when the queue's concurrency limit is removed, so take the current
+            // limits first.
             self.mirrors
                 .backlog
                 .set_limits(self.ctx.meta.borrow().concurrency_limits());
@@ -134,8 +135,8 @@ impl Actor {
         }
     }
 
-    /// Offers a query that has left the sticky queue. Its worker appears to be gone, so this also resets the run's
-    /// sticky queue for workflow tasks.
+    /// Offers a query that has left the sticky queue. The sticky queue's worker appears to be gone, so this also resets
+    /// the run's sticky queue for workflow tasks.
     pub(super) fn offer_off_sticky(&mut self, id: u64) {
         self.offer_query(id);
         if let Some(message) = self.waiting.queries.reset_sticky_message(id) {

@@ -34,7 +34,8 @@ impl Actor {
 
     /// Reads the next page, with the current metadata.
     pub(super) fn sweep(&mut self) {
-        // A test that skips a month must still find the workflows that closed before.
+        // A test that skips a month must still find the workflows that closed before the skip. So with a test clock,
+        // retention follows the wall clock.
         let now = if self.ctx.test_clock.is_some() {
             self.ctx.clocks.wall()
         } else {

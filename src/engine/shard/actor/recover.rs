@@ -3,7 +3,7 @@
 //! # Contract
 //! The actor reads nothing before it serves requests, so a failover takes the same time with any backlog. Entities are
 //! loaded on demand, and no step depends on the *mirrors*, which are the in-memory copies of deadline, task, outbox and
-//! permit rows. Reader tasks fill the mirrors in the background, and each mirror's module says how it merges their
+//! permit rows. Blocking tasks fill the mirrors in the background, and each mirror's module says how it merges their
 //! results with newer changes.
 
 use std::sync::Arc;
@@ -42,9 +42,9 @@ use crate::shard::{EntityKey, ShardContext, quotas};
 pub struct Channels {
     /// Incoming messages.
     pub mailbox: Mailbox,
-    /// Incoming re-offer requests.
+    /// Incoming requests that concern task queues, such as a broker's request to offer tasks again.
     pub reoffer: Arc<ReofferRequests>,
-    /// The split that the metadata intends.
+    /// The split that the metadata asks this shard to make, if any.
     pub split: Arc<SplitRequest>,
     /// True while the actor must stop for a leadership transfer.
     pub stop: watch::Receiver<bool>,
@@ -133,7 +133,8 @@ impl Actor {
             .background
             .read_rows(move |store| Event::Permits(Permits::read(store, &slots).map(Box::new)));
 
-        // The test clock may know of steps that the last epoch did not commit, and a wake corrects that.
+        // The test clock may know of steps that the last epoch did not commit, so wake each entity that it tracks. The
+        // wake's step tells the clock the entity's real state.
         for key in actor
             .ctx
             .test_clock
@@ -146,7 +147,8 @@ impl Actor {
         Some(actor)
     }
 
-    /// Starts to read the usage counters, and waits only until the reader has a view that no step of this epoch is in.
+    /// Starts to read the counters of quota usage. Waits only until the reader has taken its snapshot of the store, so
+    /// that the snapshot contains no step of this epoch. Those steps are counted separately.
     pub(super) async fn read_usage(&self) {
         let slots = self.slots.clone();
         let (opened, is_open) = oneshot::channel::<()>();
@@ -168,7 +170,7 @@ impl Actor {
         }
     }
 
-    /// Adds the tasks of a page. After the last one, reports how long they took to read.
+    /// Adds the tasks of a page. After the last page, reports how long the recovery of all tasks took.
     pub(super) fn take_task_page(&mut self, page: TaskPage) {
         self.mirrors.backlog.add_page(page);
         if !self.mirrors.backlog.is_recovering() {
@@ -179,7 +181,8 @@ impl Actor {
         }
     }
 
-    /// Queues the messages of a page, and wakes each sender with a corrupt row. Loading it fails, which quarantines it.
+    /// Queues the messages of a page, and wakes each sender with a corrupt row. Loading that sender then fails, which
+    /// quarantines it.
     pub(super) fn take_outbox_page(&mut self, page: OutboxPage) {
         for sender in self.mirrors.outbox.add_page(&self.ctx.memory, page) {
             self.wake_now(&sender);
@@ -188,7 +191,8 @@ impl Actor {
 
     /// Takes over the stored permits, and then tells their brokers of the new leader.
     pub(super) fn take_permits(&mut self, read: Permits) {
-        // A batch may be in flight, so leave the requests to the loop. Their reports must follow their own batch.
+        // A batch may be in flight, so leave the brokers' postponed count requests to the actor's loop. Each request
+        // writes a row, and its report must not be sent until that row is committed.
         for request in self.mirrors.permits.finish_read(read) {
             self.channels.reoffer.request_count(&request);
         }

@@ -1,5 +1,8 @@
 //! Keeps a backlog within its share of the memory budget.
 //!
+//! A level's *windows* limit how many of its tasks are in memory and on offer (`level.rs`). A *round* offers or
+//! confirms every queue again (`backlog.rs`).
+//!
 //! # Contract
 //! A backlog that exceeds its share first keeps fewer tasks of its long queues in memory (it *narrows* their windows),
 //! then evicts the least recently used queues. Both measures apply to the namespace that uses the most memory. Eviction
@@ -194,8 +197,8 @@ impl Backlog {
         self.share.settle(bytes, evictions);
     }
 
-    /// Restores a narrowed queue's full windows if they fit. Widen one queue at a time, because its rows are charged
-    /// only after they are read.
+    /// Restores a narrowed queue's full windows if the backlog would then still use less than half of its share. Widen
+    /// one queue at a time, because its rows are charged only after they are read.
     pub(super) fn widen(&mut self, key: &QueueKey) {
         let Some(queue) = self.queues.get_mut(key) else { return };
         if queue.levels.values().any(|level| level.is_narrow())
@@ -221,7 +224,9 @@ impl Backlog {
             return false;
         };
         queue.weight = None;
-        // Each reload would have to pass all spilled rows again.
+        // Narrow the queue instead of evicting it if that frees enough, or if no poll would reload it. Do the same if
+        // it has tasks that were dropped from memory at a concurrency limit (spilled), because each reload would have
+        // to scan past all of their rows again.
         if queue.is_worth_narrowing() || is_never_evicted(key) || queue.has_spilled_flows() {
             queue.levels.values_mut().for_each(|level| level.narrow());
             return true;

@@ -10,7 +10,8 @@
 //! even if one key has a flood of older tasks, and a version without workers does not block the other side of a ramp.
 //!
 //! A flow's *frontier* is the position from which it has yet to read rows from the store. Every row is either held in
-//! memory, or lies at or after the frontier of a flow that will read it, or belongs to a spilled flow
+//! memory, or lies at or after the frontier of a flow that will read it, or belongs to a *spilled* flow. A flow is
+//! spilled (dropped from memory) while its key is at its concurrency limit, and *recalled* (read back) afterwards
 //! (`level/spill.rs`).
 
 mod crowding;
@@ -39,9 +40,10 @@ pub(super) const OFFERED_MAX: usize = 512;
 const OFFERED_SHARE_MIN: usize = 4;
 /// Maximum number of fairness keys that get a separate flow.
 pub(super) const FLOWS_MAX: usize = 512;
-/// Maximum number of flows, including those of keys that were separated or recalled.
+/// Maximum number of flows, including those of keys that were moved out of the overflow flow (`level/crowding.rs`) or
+/// recalled.
 const FLOWS_EXTENDED_MAX: usize = 2 * FLOWS_MAX;
-/// The windows of a narrow level are smaller by this factor.
+/// The windows of a *narrow* level are smaller by this factor. A level is narrowed when memory is short.
 pub(super) const NARROWING: usize = 16;
 /// Estimated overheads in bytes. For a level, this includes its first tree node. For a flow, it includes its key and
 /// the first nodes of its two sets. For a task, it covers its run id and its set entry.
@@ -61,7 +63,7 @@ pub(super) struct FlowId {
 /// The tasks of one queue with one key version and priority.
 #[derive(Debug, Default)]
 pub(super) struct Level {
-    /// The versions that the tasks go to. Its percentage does not change while a read is in flight.
+    /// The versions that the tasks go to. The route's ramp percentage does not change while a read is in flight.
     route: Route,
     held: HashMap<TaskPosition, Held>,
     /// Contains no empty flows.
@@ -95,12 +97,13 @@ struct Held {
 struct Flow {
     offered: BTreeSet<TaskPosition>,
     waiting: BTreeSet<TaskPosition>,
-    /// The start of the read in flight, and the start of the rows still to be read.
+    /// `reading` is where the read in flight starts, and `unread` is where the rows start that no read has been begun
+    /// for.
     reading: Option<TaskPosition>,
     unread: Option<TaskPosition>,
 }
 
-/// One flow's part of a refill.
+/// One flow's part of a *refill*, which is a read of further task rows from the store (`read.rs`).
 #[derive(Debug)]
 pub(super) struct FlowRead {
     /// The flow's frontier. The reader advances it past the rows it found, or clears it if there are no more.
@@ -283,7 +286,8 @@ impl Level {
         }
     }
 
-    /// Drops a task and schedules its row to be read again, if this attempt and stamp are on offer.
+    /// Drops a task and schedules its row to be read again, if this attempt and stamp are on offer. The read shows
+    /// whether the task still waits.
     pub fn recheck(&mut self, position: TaskPosition, attempt: i32, stamp: i32) {
         if let Some(held) = self.held.get(&position)
             && (held.task.attempt, held.task.stamp) == (attempt, stamp)
@@ -477,7 +481,7 @@ impl Level {
         if let Some(id) = self.spilled_flow_of(&task) {
             self.unread.add(&task.workflow_id);
             return match &mut self.changed_while_reading {
-                // The read may be the flow's recall.
+                // The read in flight may be recalling this flow, so decide where the task belongs when the read ends.
                 Some(changed_while_reading) => drop(changed_while_reading.insert(position, Some(task))),
                 None => self.add_to_spilled(id, &position, &task),
             };
@@ -494,7 +498,8 @@ impl Level {
         };
         self.unread.add(&task.workflow_id);
         match &mut self.changed_while_reading {
-            // Admit it when the read ends. Otherwise a flow with a steady stream of new tasks would never catch up.
+            // Admit the task when the read ends. Otherwise a flow with a steady stream of new tasks would never catch
+            // up.
             Some(changed_while_reading) if flow.reading.is_some() => {
                 drop(changed_while_reading.insert(position, Some(task)));
             }

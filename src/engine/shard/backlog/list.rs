@@ -1,4 +1,4 @@
-//! Lists the queues for which a shard has waiting tasks.
+//! Lists the queues for which a shard has waiting tasks. `routing/task_queues.rs` combines the lists of all shards.
 //!
 //! # Contract
 //! The backlog in memory has exact counts, but is missing some queues while a new leader recovers and after an
@@ -18,7 +18,8 @@ use crate::matching::{Listing, sum_of_loads};
 use crate::metadata::MetaView;
 use crate::shard::permits::Permits;
 
-/// A scan counts at most this many rows of a *group*: the tasks of one queue and key version in one slot.
+/// A scan counts at most this many rows of a *group*: the tasks in one slot that have the same queue and the same
+/// deployment version in their keys.
 const GROUP_ROWS_MAX: usize = 256;
 /// After this many rows, a scan counts only the first of each group.
 const ROWS_MAX: usize = 100_000;
@@ -28,7 +29,8 @@ const ROWS_MAX: usize = 100_000;
 pub struct WaitingQueues {
     /// The queues.
     pub page: QueuePage,
-    /// The queues that have a long attempt on a worker without known heartbeats.
+    /// The queues that have a *silent attempt*: a long activity attempt on a worker that sends no worker heartbeats.
+    /// Such an attempt is the only sign that a worker which does not poll may be busy.
     pub silent_attempts: QueuePage,
     /// The shard's slots.
     pub slots: Range<Slot>,
@@ -45,7 +47,7 @@ struct Scan<'a> {
 }
 
 impl Backlog {
-    /// Lists the queues in memory that have waiting tasks. `slots` and `permits` are those of the shard.
+    /// Lists the queues in memory that have waiting tasks. `slots` and `permits` belong to this shard.
     pub fn list(&mut self, selection: QueueSelection, slots: Range<Slot>, permits: &Permits) -> WaitingQueues {
         let silent_attempts = permits.list_silent_attempts(selection.clone());
         let is_complete = !self.is_recovering() && !self.evicted.has_namespace(&selection.namespace_id);

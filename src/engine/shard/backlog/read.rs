@@ -1,6 +1,7 @@
 //! Reads more task rows from the store when the tasks that a backlog has in memory run low.
 //!
-//! Everything here may block on disk, so it runs on reader tasks.
+//! Everything here may block on disk, so the actor runs it on background tasks. `level.rs` defines the terms level,
+//! flow, frontier and recall.
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -36,7 +37,7 @@ impl Refill {
         let Some(first) = self.active_reads().filter_map(|wanted| wanted.from.as_ref()).min() else {
             return Ok(());
         };
-        // Seek to the frontier, because deleted rows before it leave tombstones until compaction.
+        // Seek to the earliest frontier, because deleted rows before it leave tombstones until compaction.
         let from = (self.level.priority, first.scheduled);
         let kind = u8::try_from(self.queue.kind).unwrap_or_default();
         for slot in slots {

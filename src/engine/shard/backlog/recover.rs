@@ -36,7 +36,8 @@ use crate::shard::table_scan::TableScan;
 const PAGE_ROWS: usize = 4_096;
 /// Pages between announcements.
 const ANNOUNCE_PAGES: usize = 32;
-/// Changes from before the current page only keep rows from being counted twice. Beyond this many, they are dropped.
+/// Maximum number of changed rows that are remembered between pages. Changes from before the current page are needed
+/// only to keep rows from being counted twice, so they can be forgotten.
 const CHANGES_MAX: usize = 16_384;
 
 /// The progress of a scan.
@@ -114,7 +115,7 @@ impl Backlog {
                 queue.levels.values_mut().for_each(|level| level.keep_oldest());
                 queue.weight = None;
             }
-            // Replace the provisional offers, and report the full counts.
+            // The offers so far were based on some of the rows only. Replace them, and report the full counts.
             self.reoffer();
         } else {
             recovery.scan = Some(page.scan);
@@ -138,7 +139,8 @@ impl Backlog {
     }
 
     fn add_found(&mut self, (key, level): (QueueKey, LevelKey), tasks: Vec<(TaskPosition, Task)>) {
-        // A reload finds the rows of an evicted level.
+        // Skip a level (the tasks of one priority and version) that was evicted, because its reload will find these
+        // rows.
         let is_evicted = self.queues.get(&key).is_none_or(|queue| queue.is_partial)
             && !is_never_evicted(&key)
             && self.evicted.levels(&key).any(|evicted| *evicted == level);
@@ -152,7 +154,8 @@ impl Backlog {
         }
     }
 
-    /// Offers the queues in `changed`, from position `first` on, at the rate of a round instead of at once.
+    /// Offers the queues in `changed`, from position `first` on, through a rate-limited round of offers (`backlog.rs`)
+    /// instead of at once.
     fn leave_to_round(&mut self, first: usize) {
         for key in self.changed.split_off(first) {
             if let Some(queue) = self.queues.get_mut(&key) {

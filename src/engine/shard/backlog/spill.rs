@@ -1,5 +1,6 @@
 //! Handles a broker's requests to *spill* a fairness key (drop its waiting tasks from memory) or to *recall* it (read
-//! them back). Passes each request to its level (`level/spill.rs`), and collects the results for the broker.
+//! them back). The broker asks for this while a key is at its concurrency limit. Each request names flows. This file
+//! passes it to the levels that hold those flows (`level/spill.rs`), and collects the results for the broker.
 
 use bristlecone_proto::Required;
 use bristlecone_proto::node::{FlowKey, QueueKey, SpillRequest, SpilledFlow};
@@ -23,7 +24,8 @@ impl Backlog {
         }
     }
 
-    /// Reports all spilled flows of a queue again, because its broker has begun a new count.
+    /// Reports all spilled flows of a queue again, because its broker has begun to count the queue's running attempts
+    /// anew, and no longer knows these flows.
     pub fn report_all_spilled(&mut self, key: &QueueKey) {
         if self.queues.contains_key(key) {
             self.queue(key.clone())
@@ -39,7 +41,7 @@ impl Backlog {
         std::mem::take(&mut self.spill_changes)
     }
 
-    /// Returns the estimated memory use of the spilled flows, in bytes. Like permits, they cannot be evicted.
+    /// Returns the estimated memory use of the spilled flows, in bytes. They cannot be evicted.
     pub fn spilled_bytes(&self) -> usize {
         self.spilled_bytes
     }

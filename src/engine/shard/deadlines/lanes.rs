@@ -13,7 +13,7 @@ use bristlecone_runtime::UnixNanos;
 use super::WAKES_MAX;
 use super::near::{Near, Row};
 
-/// The most namespaces that have their own lane. Each lane passes the rows of the others when it is loaded.
+/// Maximum number of namespaces that have their own lane. Loading a lane has to scan past the rows of all other lanes.
 const NAMESPACES_MAX: usize = 7;
 /// A lane is late once its first row is overdue by this many nanoseconds.
 const LATENESS_MAX: i64 = 500_000_000;
@@ -101,7 +101,8 @@ impl Lanes {
         {
             *counts.entry(entity.namespace_id()).or_default() += 1;
         }
-        // With fewer, the rows are late for another reason, or belong to too many namespaces.
+        // A namespace needs at least an eighth of the earliest rows to get a lane. If no namespace has that many, the
+        // rows are late for another reason, or belong to too many namespaces.
         let count_min = self.shared.rows().len().min(WAKES_MAX) / (NAMESPACES_MAX + 1);
         let candidates = counts.into_iter().filter(|(_, count)| *count >= count_min);
         if let Some((busiest, _)) = candidates.max_by_key(|(_, count)| *count) {
@@ -117,7 +118,8 @@ impl Lanes {
     }
 }
 
-/// Returns the position of a namespace's lane, given the `namespaces` that have their own.
+/// Returns the position of a namespace's lane, given the `namespaces` that have their own lane. The shared lane is at
+/// position 0.
 pub(super) fn lane_of(namespaces: &[String], namespace_id: &str) -> usize {
     namespaces
         .iter()

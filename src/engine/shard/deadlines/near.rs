@@ -1,4 +1,5 @@
-//! Holds a shard's earliest deadline rows in memory, up to a size in bytes. Later rows are evicted and reloaded.
+//! Holds a shard's earliest deadline rows in memory, up to a size in bytes. Later rows are evicted, and `deadlines.rs`
+//! reloads them from the store.
 //!
 //! # Contract
 //! A row that was inserted and not removed is either in memory, or at or after the first evicted row of its slot.
@@ -114,7 +115,7 @@ impl Near {
         self.evicted_due.is_some()
     }
 
-    /// Moves a namespace's rows to a new set. Either set may have had any evicted row, so both must reload.
+    /// Moves a namespace's rows to a new set. The evicted rows may belong to either set, so both sets must reload them.
     pub fn split_off(&mut self, namespace_id: &str) -> Self {
         let rows: BTreeSet<Row> = self
             .rows

@@ -38,6 +38,7 @@ struct Ended<'a> {
     /// The activity before the step.
     activity: &'a Activity,
     outcome: Outcome,
+    /// Whether the activity ended with this attempt, and is not retried.
     is_last: bool,
 }
 
@@ -52,6 +53,7 @@ struct Outcomes {
 /// The durations of one activity type, for one outcome.
 struct Latencies {
     attempt: Histogram,
+    /// The same values as `attempt`, under the metric's former name.
     attempt_by_former_name: Histogram,
     total: Histogram,
 }

@@ -32,7 +32,7 @@ struct SizeSeries {
     events: Histogram,
 }
 
-/// Adds the values for a batch of events that a step appended to a run.
+/// Adds the values for the events that a step appended to a run.
 pub(super) fn record(
     batch: &mut BatchMetrics,
     transition: &Transition<'_>,
@@ -53,7 +53,8 @@ pub(super) fn record(
     }
     let last = events.last().map(HistoryEvent::event_type);
     let outcome = OUTCOMES.iter().position(|(event_type, _)| Some(*event_type) == last);
-    // The series are created when a run starts, so that a scrape can see them at zero before it closes.
+    // The series are created when a run starts, so that a scrape can see them at zero before it closes. So continue for
+    // a run's first event as well as for its last.
     if (outcome.is_none() && first_event_id != 1) || transition.before.id.kind() != EntityKind::Workflow {
         return;
     }
@@ -74,7 +75,7 @@ pub(super) fn record(
     }
 }
 
-/// Counts a run that a step has marked as stuck.
+/// Counts a run that a step has marked as *stuck*, which means that it cannot make progress.
 pub(super) fn record_stuck(batch: &mut BatchMetrics, transition: &Transition<'_>, run_id: &str) {
     let was_stuck = transition
         .before

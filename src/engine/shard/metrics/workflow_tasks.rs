@@ -129,7 +129,8 @@ fn record_timeouts(batch: &mut BatchMetrics, transition: &Transition<'_>, series
         Some(Attributes::WorkflowTaskTimedOutEventAttributes(timed_out)) => Some(timed_out.timeout_type()),
         _ => None,
     });
-    // Only the first attempt's timeout has an event. A later one shows in the number of the attempt.
+    // Only the first attempt's timeout has an event. The timeout of a later attempt shows only as an increase of the
+    // attempt number.
     let attempt = |entity: &Entity| Some(entity.current()?.pending_task()?.attempt);
     let attempts = attempt(transition.before).zip(transition.step.next.as_ref().and_then(attempt));
     if timeout == Some(TimeoutType::ScheduleToStart) {

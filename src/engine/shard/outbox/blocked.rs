@@ -1,5 +1,6 @@
 //! Tells an entity that one of its outbox messages cannot be delivered. The sender is then listed as stuck, and can
-//! abort a start.
+//! give up the start of a child workflow or of a scheduled workflow. The delivery task in `outbox.rs` calls this after
+//! each failed attempt.
 
 use std::time::Duration;
 
@@ -15,8 +16,8 @@ use tokio::time::Instant;
 
 use crate::shard::mailbox::{Mailbox, ShardMessage};
 
-/// The time between reports. It outlasts an election or a burst of load. Only a quota or a quarantine, which usually
-/// needs an operator, is reported immediately.
+/// The time between reports. It outlasts an election or a burst of load. A quota or a quarantine usually needs an
+/// operator, so it is reported immediately.
 const INTERVAL: Duration = Duration::from_secs(60);
 
 /// The reports about one message.
@@ -44,7 +45,8 @@ impl<'a> BlockedReports<'a> {
     pub fn failed(&mut self, rejection: &Rejection, mailbox: &Mailbox) {
         let obstacle = obstacle(rejection);
         let is_news = needs_operator(obstacle) && self.last_obstacle != Some(obstacle);
-        // A start is reported after each attempt, because this delivery ends once the sender has recorded the block.
+        // A start that has just become blocked is reported after each attempt, without waiting for the interval. These
+        // reports stop by themselves, because this delivery ends once the sender has recorded the block.
         if !is_news && !is_newly_blocked(self.send, obstacle) && self.since.elapsed() < INTERVAL {
             return;
         }
@@ -56,7 +58,7 @@ impl<'a> BlockedReports<'a> {
             obstacle: obstacle.into(),
             message: rejection.message.clone(),
         };
-        // The next report makes up for one that is shed.
+        // If the mailbox is full, this report is dropped, and the next one replaces it.
         drop(mailbox.push(ShardMessage::one_way(
             self.sender.clone(),
             input::Kind::DeliveryBlocked(report),

@@ -19,8 +19,10 @@ use tokio::time::Instant;
 
 use super::Policy;
 
-/// The most namespaces that have floors. They are those that a sweep meets first, and a large one is in every slot.
+/// Maximum number of namespaces that have floors. They are those that a sweep meets first. A large namespace has runs
+/// in every slot, so it is usually among them.
 const NAMESPACES_MAX: usize = 1_024;
+/// How often all floors are dropped.
 const LIFETIME: Duration = Duration::from_secs(3_600);
 
 type Times = [UnixNanos; 1 + OUTCOMES.len()];
@@ -61,7 +63,8 @@ impl Floors {
             return;
         };
         for (known, time) in known.iter_mut().zip(times) {
-            // Under another policy, the sweep has read other indexes in some slots.
+            // If the namespace's retention settings (its policy) changed during the sweep, the sweep has read other
+            // indexes in some slots. The floor is then unknown.
             *known = if *known_policy == policy {
                 time.min(*known)
             } else {

@@ -1,5 +1,5 @@
 //! Accumulates the result of a count query. Also answers the counts that need no search plan, from the stored counters
-//! or from the index of stuck runs.
+//! (`index.rs`) or from the index of *stuck* runs, which are the runs that are marked as unable to make progress.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -36,7 +36,7 @@ pub fn add_to_group(page: &mut ListPage, name: &str, runs: i64) {
 #[derive(Debug, Default)]
 pub(super) struct Counts {
     page: ListPage,
-    /// By the number of the status.
+    /// The counts by status, indexed by the status's protobuf number.
     by_status: [i64; 16],
 }
 
@@ -83,6 +83,7 @@ impl Counts {
             &keys::run_counts(slot, namespace_id),
             Direction::Forward,
             &mut |key, value| {
+                // A counter is charged as a quarter of a record read.
                 meter.spend(RECORD_COST / 4)?;
                 if let (
                     Ok((
@@ -108,7 +109,8 @@ impl Counts {
         )
     }
 
-    /// Counts a slot's stuck workflows by reason. Internal workflows are never stuck.
+    /// Counts a slot's stuck workflows by reason. Internal workflows are never stuck, so only the marked rows of other
+    /// kinds of entity need skipping (see [`index::mark`]).
     pub fn add_stuck(
         &mut self,
         (cursor, meter): (&mut dyn Cursor, &mut Meter<'_>),

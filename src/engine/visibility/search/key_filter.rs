@@ -1,4 +1,5 @@
-//! Tests runs against a filter without reading their records.
+//! Tests runs against a filter without reading their visibility records, for `search.rs`. A *test* is one comparison in
+//! the filter. A run is *undecided* while its index rows leave open whether it matches.
 //!
 //! # Contract
 //! The key of an index row contains the run's id, its start and close times, and one attribute value. This is enough to
@@ -36,7 +37,7 @@ pub(super) struct KeyFilter<'a> {
     skips_marked: bool,
     /// The cost of reading the records of this slot's undecided runs.
     undecided_cost: u64,
-    /// That cost at the last intersection.
+    /// The value of `undecided_cost` at the last intersection.
     tried_at: u64,
 }
 
@@ -76,7 +77,9 @@ struct Test<'a> {
 
 /// The runs of the current slot that pass a test.
 enum Runs {
+    /// They have not been read, and no run has needed them, or they cannot be read.
     Unread,
+    /// They have not been read, but would have decided a run, so the next intersection tries to read them.
     Wanted,
     /// Sorted. A run is marked `true` if only its record can tell whether it passes.
     Read(Vec<(Id<'static>, bool)>),
@@ -137,7 +140,8 @@ impl<'a> KeyFilter<'a> {
         undecided: usize,
     ) -> Result<(), SearchError> {
         self.undecided_cost += undecided as u64 * RECORD_COST;
-        // Doubling the budget keeps all failed attempts together cheaper than the records.
+        // Try again only when the cost of the records has doubled, and spend at most half of that cost. All failed
+        // attempts together then stay cheaper than reading the records.
         if self.undecided_cost < 2 * self.tried_at {
             return Ok(());
         }
@@ -293,7 +297,8 @@ impl Test<'_> {
         if *attribute == self.attribute {
             match self.passes(value) {
                 Some(true) => return Some(true),
-                // Only a search attribute can have further values.
+                // A system attribute has only this one value, so the test fails. A custom search attribute may have
+                // another value that passes.
                 Some(false) if !matches!(attribute, Attribute::Named { .. }) => return Some(false),
                 Some(false) | None => {}
             }

@@ -1,4 +1,5 @@
-//! Narrows a plan with many index ranges to those that have rows in a slot.
+//! Narrows a plan with many index ranges to those that have rows in a slot. A *plan* is a list of *accesses*, each of
+//! which stands for some key ranges that `search.rs` scans in every slot.
 //!
 //! # Contract
 //! Without narrowing, a query that lists 8,000 values would take 8,000 seeks in each of 1,024 slots. With the ranges
@@ -59,6 +60,7 @@ impl Lookup {
                 lookup.ids.entry(keys::slot_of(namespace_id, id)).or_default().push(at);
                 continue;
             }
+            // Any slot will do, because the slot is removed from the keys.
             for rows in ranges.of(0, access) {
                 let start = without_slot(&rows.range.start);
                 let end = without_slot(&rows.range.end);

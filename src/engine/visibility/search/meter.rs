@@ -1,4 +1,5 @@
-//! Counts the work of a search, and ends it when it exceeds its limits.
+//! Counts the work of a search, and ends it when it exceeds its limits. The work is called *cost*, and its unit is one
+//! index row visited. A *slice* is one uninterrupted part of a search (`search.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +30,7 @@ pub struct Slice {
 pub struct Limit {
     /// In index rows.
     pub cost: u64,
-    /// The time.
+    /// The time at which the limit is reached.
     pub until: Instant,
 }
 

@@ -1,4 +1,5 @@
-//! Collects the rows that sort first, within the limits of a page.
+//! Collects the rows that sort first, within the limits of a page. A page that is not full may end at a *horizon*: the
+//! sort key up to which the search has found every match.
 
 use std::collections::BTreeMap;
 
@@ -97,9 +98,10 @@ impl Page {
         }
     }
 
-    /// Ends the page after the sort key `last`, which may be only the start of one.
+    /// Ends the page after the sort key `last`, which may be only the prefix of a sort key.
     pub fn set_horizon(&mut self, mut last: Vec<u8>) {
-        // No run has this key, so the next page cannot mistake it for that of a run which it has already returned.
+        // Append a zero byte, which gives the next key after `last`. No run has that key, so the next page cannot
+        // mistake it for that of a run which it has already returned.
         last.push(0);
         if !self.excludes(&last) {
             self.bytes -= self

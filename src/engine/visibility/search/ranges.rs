@@ -1,4 +1,6 @@
-//! Converts a search plan into ranges of storage keys, and derives a run's sort position from its index row.
+//! Converts a search plan into ranges of storage keys, and derives a run's sort position from its index row. A *plan*
+//! is a list of *accesses*, each of which names index rows that `search.rs` scans in every slot. A plan is *in order*
+//! if it reads the index of the attribute that the results are sorted by.
 //!
 //! # Contract
 //! A sort key consists of the values of the `ORDER BY` attributes, followed by the close time, start time and run id in
@@ -52,7 +54,8 @@ pub(super) enum Walk {
     InOrder,
     /// By lead, with ties in any order.
     ByLead(Direction),
-    /// Forward by close time, in the order of descending start times. A run started before it closed.
+    /// Forward by close time, in the order of descending start times. A run started before it closed, so a row's close
+    /// time bounds the start times of all later rows.
     ByLatestStart,
     /// From the last value to the first, and forward within each; see [`Ranges::of_last_value`].
     ValuesDescending,
@@ -61,7 +64,7 @@ pub(super) enum Walk {
 /// Where a row's lead comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Lead {
-    /// Only the record has it.
+    /// Only the run's visibility record has the lead.
     Unknown,
     Fixed(Vec<u8>),
     Start,
@@ -72,7 +75,7 @@ pub(super) enum Lead {
 
 /// The position of a run in the order, as far as its row shows it.
 pub(super) struct Place {
-    /// The sort key, or a start of it that may be empty.
+    /// The sort key, or a prefix of it, which may be empty.
     pub key: Vec<u8>,
     pub is_on_earlier_page: bool,
     /// No later row of the range has a sort key below this. `None` if the range is unsorted.
@@ -312,7 +315,7 @@ impl<'a> Ranges<'a> {
                 let open = open.map(|times| with_lead(&Lead::Fixed(self.key_of(None)), started(times)));
                 [closed.map(|times| by_time(ended(self.times_left(times)))), open]
             }
-            // One seek serves both parts, because nothing lies between them.
+            // One seek serves both the open and the closed runs, because no rows lie between the two ranges.
             (_, Some(open), Some(closed)) if open.0 == i64::MIN && closed.1 == CLOSED.1 && closed.0 <= closed.1 => [
                 Some(with_lead(&lead, KeyRange::new(started(open).start, ended(closed).end))),
                 None,
@@ -405,7 +408,7 @@ impl<'a> Ranges<'a> {
         }
     }
 
-    /// Scans a range of values of another attribute than that of the order.
+    /// Scans a range of values of an attribute that the results are not sorted by.
     fn across_values(&self, range: KeyRange) -> Rows {
         match self.lead_of_value(None) {
             // The row's position is known, but says nothing about the next row.
@@ -432,7 +435,7 @@ impl<'a> Ranges<'a> {
                 lead: Lead::Value,
             });
         }
-        // Runs without a value come last.
+        // Runs without a value come last. So if the previous page ended at such a run, no row of this range is left.
         let shown = self.first?.value_in(self.after)?;
         let all = of(&shown);
         let rest = match &shown {
@@ -502,6 +505,7 @@ impl<'a> Ranges<'a> {
         match self.first.and_then(|sort| sort.value_in(self.after)) {
             Some(IndexValue::Datetime { value }) if self.is_descending() => overlap(times, (i64::MIN, value)),
             Some(IndexValue::Datetime { value }) => overlap(times, (value, i64::MAX)),
+            // The previous page ended among the runs without a time, which come last. So return an empty range.
             None if !self.after.is_empty() => (0, -1),
             Some(_) | None => times,
         }
@@ -543,8 +547,8 @@ fn is_range_of_list(name: &str, probe: &IndexProbe) -> bool {
         && !matches!(probe, IndexProbe::Is(_) | IndexProbe::Word(_))
 }
 
-/// Returns whether the rows of `value` are in the order of their sort keys. Those of -0.0 are apart from those of 0.0,
-/// and times outside the index's range are clamped.
+/// Returns whether the rows of `value` are in the order of their sort keys. They are not for -0.0, whose rows are
+/// stored apart from those of 0.0, or for times outside the index's range, which are clamped.
 fn is_exact(value: &IndexValue<'_>) -> bool {
     match value {
         IndexValue::Double { value } => *value != Double(-0.0),

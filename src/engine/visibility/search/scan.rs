@@ -1,4 +1,5 @@
-//! Scans one shard for the targets of a batch job, ordered by slot and workflow id.
+//! Scans one shard for the targets of a batch job (one of Temporal's batch operations), ordered by slot and workflow
+//! id.
 //!
 //! # Contract
 //! A scan cannot use the default order, which is by close time: a run changes its position when it closes, so a job
@@ -25,8 +26,8 @@ use crate::metadata::MetaView;
 use crate::visibility::audit;
 
 /// Returns one page of the scan, starting at the requested position. The page ends when it is full, when the shard's
-/// slots or the scan's range are exhausted, or when the slice is over. If the position is outside the shard's
-/// `slots`, returns an empty page without `next`.
+/// slots or the scan's range are exhausted, or when this part of the search has used up its cost or time. If the
+/// position is outside the shard's `slots`, returns an empty page without `next`.
 pub(super) fn scan(
     rows: &dyn Read,
     slots: Range<Slot>,
@@ -184,7 +185,8 @@ impl SlotScan<'_> {
             return Ok(false);
         };
         let first = audit::record(self.rows, self.slot, self.namespace_id, &first_run_id)?;
-        // If the first run is missing, it has passed its retention or this job deleted it.
+        // If the first run is missing, it has passed its retention or this job deleted it. In both cases it counts as
+        // having started in time.
         Ok(first.as_ref().is_none_or(in_time))
     }
 }

@@ -1,9 +1,10 @@
-//! Derives the search attribute [`WAITING_FOR`] from task rows while a query runs.
+//! Derives the search attribute [`WAITING_FOR`] from task rows while a query runs. The attribute names the queues on
+//! which a run has a waiting task.
 //!
 //! # Contract
 //! The attribute is not stored, because that would rewrite a run's visibility rows twice for each of its tasks. The
-//! task rows already map each queue to the runs that wait for it, and they are in the same slots and the same view of
-//! the store. A search reads only the task rows of the queues that its filter names, one slot at a time.
+//! task rows already map each queue to the runs that wait for it, and they are in the same slots and the same snapshot
+//! of the store. A search reads only the task rows of the queues that its filter names, one slot at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -25,7 +26,7 @@ use crate::metadata::MetaView;
 /// The kinds of task, each with the text that precedes the queue's name in a value.
 const PREFIXES: [(TaskKind, &str); 2] = [(TaskKind::Workflow, "WorkflowTask:"), (TaskKind::Activity, "Activity:")];
 
-/// The kind, the queue and the key version of a run's waiting tasks.
+/// The kind, the queue, and the deployment version in the row's key, for each of a run's waiting tasks.
 type Tasks = BTreeSet<(TaskKind, String, String)>;
 
 /// Returns the value of [`WAITING_FOR`] for a queue, or `None` if tasks of this kind have none.
@@ -81,7 +82,8 @@ impl<'a> Waiting<'a> {
         }
     }
 
-    /// Removes the internal values from a record that is about to be returned.
+    /// Removes the attribute from a record that is about to be returned, if it has the internal values that name each
+    /// task's deployment version.
     pub(super) fn hide_routes(&self, run: &mut Visibility) {
         if self.routing.is_some()
             && let Some(attributes) = &mut run.search_attributes

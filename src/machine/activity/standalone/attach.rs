@@ -1,4 +1,5 @@
-//! Attaches the request id, callbacks and links of a start request to a run that is already open.
+//! Attaches the request id, callbacks and links of a start request to a run that is already open. The starts of
+//! standalone activities and of standalone Nexus operations call it.
 
 use alloc::format;
 
@@ -79,7 +80,7 @@ pub(crate) fn attach(mut draft: Draft<'_>, run_id: &str, request: Attachment<'_>
     if !options.attach_request_id {
         stored.link_request_ids.push(request.request_id.into());
     }
-    // Every later step rewrites the head.
+    // All of this is stored in the run's head row, which every later step rewrites. So limit the size of that row.
     if !i64::try_from(head.encoded_len()).is_ok_and(|bytes| bytes <= limits.state_bytes_max) {
         return draft.reject(reply::failed_precondition(format!(
             "attached request ids, links and callbacks would exceed {} bytes (setting: limit.mutableStateSize.error)",

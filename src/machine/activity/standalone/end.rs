@@ -22,8 +22,9 @@ use crate::entity::draft::Draft;
 use crate::validate::activity_command::ActivityCommand;
 use crate::{Step, payload};
 
-/// Requests cancellation. A started attempt is notified in its next heartbeat response. Otherwise the activity is
-/// canceled immediately. The request replaces a pause or a reset. A retry succeeds even after the run has closed.
+/// Requests cancellation. The worker of a started attempt is notified in its next heartbeat response. Otherwise the
+/// activity is canceled immediately. The request replaces a pause or a reset. A retry succeeds even after the run has
+/// closed.
 pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelActivityExecutionRequest) -> Step {
     let RequestCancelActivityExecutionRequest {
         activity_id,
@@ -130,7 +131,7 @@ pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateActivityExecuti
     draft.finish(reply::done())
 }
 
-/// Purges the run. If a worker is still running an attempt, its response will be rejected.
+/// Deletes all of the run's rows. If a worker is still running an attempt, its response will be rejected.
 pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteActivityExecutionRequest) -> Step {
     let run_id = match find(&draft, &request.activity_id, &request.run_id) {
         Ok(run_id) => run_id,

@@ -191,7 +191,7 @@ pub(crate) fn update_options(mut draft: Draft<'_>, request: &UpdateActivityExecu
     change(&mut draft, &run_id, |activity, stored| {
         stored.options_request_id.clone_from(&request.request_id);
         activity.original_options = Some(original_options(activity, stored));
-        // A delay that the worker asked for is kept.
+        // Recompute the backoff only if it came from the retry policy. A delay that the worker asked for is kept.
         let follows_policy = activity.current_retry_interval.is_some()
             && activity.current_retry_interval == policy_interval(activity)
             && retry::next_retry_delay(activity.last_failure.as_ref()).is_none_or(|delay| delay <= 0);
@@ -205,7 +205,8 @@ pub(crate) fn update_options(mut draft: Draft<'_>, request: &UpdateActivityExecu
     draft.finish(reply)
 }
 
-/// Returns whether the run has the status `PAUSED`. Its head says `RUNNING`, because it still has timeouts.
+/// Returns whether the run must be reported with the status `PAUSED`. Its stored status stays `RUNNING`, because its
+/// timeouts still apply.
 pub(crate) fn is_paused(run: &Run) -> bool {
     let pending = run.activities.get(&SCHEDULED_EVENT_ID);
     pending.is_some_and(|activity| activity.is_standalone_pause && !is_started(activity))
@@ -245,7 +246,7 @@ fn is_retry(run: &Run, request_id: &str, last: fn(&Standalone) -> &String) -> bo
             .is_some_and(|stored| last(stored) == request_id)
 }
 
-/// Begins a transition, and changes the pending activity and the rest of its state.
+/// Begins a change to the run, and passes its pending activity and its standalone state to `change`.
 fn change(draft: &mut Draft<'_>, run_id: &str, change: impl FnOnce(&mut Activity, &mut Standalone)) {
     draft.begin_transition(run_id);
     silent::around_change(draft, run_id, SCHEDULED_EVENT_ID, |draft| {
@@ -334,14 +335,16 @@ fn merge(
         && paths.iter().any(|path| path.starts_with("retryPolicy."))
     {
         let completed = validate::retry_policy::complete(policy, &limits.activity_retries)?;
-        // Here 0 attempts and no maximum interval mean no limit, not the default.
+        // Copy only these two defaults. In an update of single fields, 0 attempts and no maximum interval mean no
+        // limit.
         policy.initial_interval = completed.initial_interval;
         policy.backoff_coefficient = completed.backoff_coefficient;
     }
+    // There is no workflow, so the workflow's task queue is empty.
     options::normalize(activity, merged, "", limits)
 }
 
-/// Replaces all options. The start delay, which counts from `start`, changes only until a worker has had an attempt.
+/// Replaces all options. The start delay, which counts from `start`, is replaced only if no attempt has started yet.
 fn replace_options(activity: &mut Activity, stored: &mut Standalone, options: ActivityOptions, start: UnixNanos) {
     if !has_run(activity) {
         stored.start_delay = options.start_delay;

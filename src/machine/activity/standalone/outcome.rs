@@ -50,7 +50,8 @@ pub(crate) fn record_outcome(draft: &mut Draft<'_>, run_id: &str, event: History
         },
         Some(A::ActivityTaskFailedEventAttributes(a)) => {
             let retry_state = a.retry_state();
-            // Without a failure, a client would conclude that the run is still open.
+            // Without a failure, a client would conclude that the run is still open. So make one up if the worker has
+            // sent none.
             let missing = || Failure {
                 message: "activity task failed without failure details".into(),
                 ..Failure::default()
@@ -114,7 +115,7 @@ fn close(draft: &mut Draft<'_>, run_id: &str, outcome: Outcome) {
     fold::activity::closed(run, SCHEDULED_EVENT_ID);
     closed.offered = false;
     if outcome.ended_by_attempt {
-        // A completion by id needs no running attempt.
+        // A completion by id needs no running attempt, so there may be no start time yet.
         closed.started_time.get_or_insert(now);
         closed.last_attempt_complete_time = Some(now);
         if outcome.failure.is_some() {

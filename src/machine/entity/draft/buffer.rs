@@ -23,6 +23,7 @@ impl Draft<'_> {
         self.record_principal(&mut event);
         let limits = self.ctx.limits;
         let (run, writing) = self.run_and_history(run_id);
+        // A buffered event is in no event batch yet, so its batch id is 0.
         fold::apply(run, &event, 0, limits, &mut writing.deferred);
         let arrival = run.head.next_arrival;
         run.head.next_arrival += 1;
@@ -50,7 +51,7 @@ impl Draft<'_> {
         Some(Arc::unwrap_or_clone(event))
     }
 
-    /// Assigns ids to all buffered events and appends them to the current batch.
+    /// Assigns ids to all buffered events and appends them to the current event batch.
     pub fn flush_buffer(&mut self, run_id: &str) {
         if !self.has_buffered(run_id) {
             return;

@@ -32,7 +32,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Stores a result. It is deleted with the last due callback that refers to it.
+    /// Stores the outcome that some of the run's callbacks will deliver. It is deleted with the last due callback that
+    /// refers to it.
     pub fn add_callback_result(&mut self, run_id: &str, number: i64, result: record::CallbackResult) {
         let result = Some(result.into());
         self.callback_results.push(Row::CallbackResult {
@@ -42,7 +43,8 @@ impl Draft<'_> {
         });
     }
 
-    /// Appends the changes to the due callbacks, their calls and their results.
+    /// Appends the changes to the due callbacks, to the rows that schedule their delivery attempts (`entity/calls.rs`),
+    /// and to their results.
     pub(super) fn callback_rows(&mut self, rows: &mut Vec<Row>) {
         let due = &self.entity.due_callbacks;
         if !due.is_changed() {
@@ -56,6 +58,7 @@ impl Draft<'_> {
                 callback,
             });
         }
+        // Collect the results of the removed callbacks, and delete those that no remaining callback refers to.
         let mut released = BTreeSet::new();
         for ((run_id, number), before, now) in due.changes() {
             let call = |row: &record::Callback| callback::pending_call(run_id, *number, row);

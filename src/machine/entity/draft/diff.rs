@@ -1,4 +1,7 @@
-//! Computes a step's row changes by comparing the draft with the entity's previous state.
+//! Computes a step's row changes by comparing the draft with the entity's previous state. The *draft* is the step's
+//! working copy of the entity, and calls this module when the step ends.
+//!
+//! A *backlog row* is a stored task that waits for a worker.
 //!
 //! # Contract
 //! Unchanged rows are not written. Backlog and visibility rows are pure functions of the state, so their changes are
@@ -111,7 +114,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Copies the priority and fairness keys of each changed run to where its visibility record is derived from.
+    /// Copies the priority key and fairness key of each changed run into its head, from which its visibility record is
+    /// derived.
     fn list_priorities(&mut self) {
         for run_id in self.writing.keys() {
             let Some(run) = self.entity.runs.get_mut(run_id) else {
@@ -126,7 +130,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Records the size of each changed run and schedule in its head, and returns the change of the counters.
+    /// Records the size of each changed run and schedule in its head, and returns the change of the namespace's usage
+    /// counters.
     fn count_usage(&mut self) -> Usage {
         let of = |run: Option<&Arc<Run>>| run.map(|run| Usage::of_run(&run.head)).unwrap_or_default();
         let mut change = Usage::default();
@@ -419,8 +424,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Deletes the entity record if there is no run, schedule, quarantine, dirty marker, message, receipt or due
-    /// callback.
+    /// Deletes the entity record if the entity has nothing else: no run, staged run, schedule, quarantine, dirty marker
+    /// (`import/dirty_marker.rs`), outbox message, receipt or due callback.
     fn drop_empty_record(&mut self) {
         let entity = &mut self.entity;
         let empty = |record: &record::Entity| {
@@ -446,9 +451,11 @@ impl Draft<'_> {
         let Some(record) = &mut self.entity.record else { return };
         let is_open = matches!(record.current_status(), Status::Running | Status::Paused);
         let current = &record.current_run_id;
+        // The open run is not loaded, so its deadline is unknown. Leave the row as it is.
         if is_open && !current.is_empty() && !self.entity.runs.contains_key(current) {
             return;
         }
+        // In `row` and `due`, 0 means that there is no deadline row.
         let row = record.deadline_row;
         let now = self.ctx.now.0;
         let due = match earliest {
@@ -486,7 +493,8 @@ fn rerouted_activity_rows(workflow_id: &str, before: &Run, now: &Run, rows: &mut
     }
 }
 
-/// Moves a run's due row from the time `before` to the time `now`. A time of 0 means that there is no row.
+/// Moves the row that marks a run as due for archival from the time `before` to the time `now`. A time of 0 means that
+/// there is no row.
 fn archive_due_rows(run_id: &str, before: i64, now: i64, rows: &mut Vec<Row>) {
     for (due, is_due) in [(before, false), (now, true)] {
         if due != 0 && before != now {

@@ -69,7 +69,8 @@ impl Draft<'_> {
         self.update_state_sizes();
     }
 
-    /// Keeps a run's signal request ids and completed updates from filling its state; see `entity/cold.rs`.
+    /// Moves a run's excess signal request ids and completed updates out of its state, to rows that are read only on
+    /// demand; see `entity/cold.rs`.
     pub(super) fn move_out_ids(&mut self, run_id: &str) {
         let resident_max = self.ctx.limits.resident_ids_max;
         let (run, writing) = self.run_and_history(run_id);

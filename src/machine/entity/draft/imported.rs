@@ -13,7 +13,7 @@ use crate::workflow::{fold, rebuild, routing};
 use crate::{Step, budget, start_queue, stuck};
 
 impl Draft<'_> {
-    /// Folds a batch that continues the run's history, and appends it unchanged. `accept` sees each event first.
+    /// Folds an event batch that continues the run's history, and appends it unchanged. `accept` sees each event first.
     ///
     /// # Errors
     /// The first error of `accept`.
@@ -35,13 +35,15 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Makes the run visible, if it is not yet. If it becomes the current run, the previous one must be closed.
+    /// Makes the run visible to requests, if it is still staged. If it becomes the current run, the previous current
+    /// run must be closed.
     pub fn publish_imported(&mut self, run_id: &str, is_current: bool) {
         let first_run_id = self.run(run_id).started.first_execution_run_id.clone();
         let previous = self
             .entity
             .current()
             .filter(|current| current.started.first_execution_run_id == first_run_id);
+        // If an earlier run of the same chain has started a child, this run counts as a parent too (`start_queue.rs`).
         let follows_parent = is_current && previous.is_some_and(|previous| previous.head.is_parent);
         let head = &mut self.run_mut(run_id).head;
         head.is_staged = false;

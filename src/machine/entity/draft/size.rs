@@ -2,8 +2,9 @@
 //!
 //! # Contract
 //! The state size is stored in the run's head and adjusted by each step's changes, so a step never has to visit all
-//! rows. A run is terminated if its state, or an event batch that it writes, exceeds the limit. Changed rows do not
-//! count towards the batch limit, because many heartbeat timeouts can be due in one step.
+//! rows. A run is terminated if its state, or an event batch that it writes, exceeds the limit. Only events count
+//! towards the limit on an event batch. Changed state rows do not, because one step can change many of them, for
+//! example when many heartbeat timeouts are due together.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -16,7 +17,7 @@ use crate::entity::Run;
 use crate::entity::rows::Rows;
 
 impl Draft<'_> {
-    /// Updates the stored state size of each changed run. The transitions must be closed.
+    /// Updates the stored state size of each changed run. Call it after all other changes to the runs' rows.
     pub(super) fn update_state_sizes(&mut self) {
         let run_ids: Vec<String> = self.writing.keys().cloned().collect();
         for run_id in run_ids {
@@ -26,7 +27,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Returns the size in bytes of the run's largest new event batch. All batches must have ended.
+    /// Returns the size in bytes of the run's largest new event batch. The caller must have ended the last one with
+    /// [`Draft::end_batch`].
     pub(super) fn batch_bytes(&self, run_id: &str) -> i64 {
         let batches = self
             .writing

@@ -65,7 +65,7 @@ impl Draft<'_> {
         self.leave_outdated_sticky_queue(run_id);
     }
 
-    /// Persists the speculative task, if any, as a normal workflow task. The transition must have begun.
+    /// Persists the speculative task, if any, as a normal workflow task. The run's transition must have begun.
     pub(super) fn write_speculative_task(&mut self, run_id: &str) {
         if self.run(run_id).speculative.is_none() {
             return;

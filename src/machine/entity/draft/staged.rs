@@ -1,5 +1,7 @@
 //! The draft's methods that change, publish and discard a *staged* run: a large run that is written in several steps,
 //! and is invisible until it is published. See `entity/staging.rs`.
+//!
+//! A *chunk* is the part of the history that one step adds.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -20,7 +22,7 @@ impl Draft<'_> {
         self.record()?.staging.as_deref()
     }
 
-    /// Returns the progress of the staged run for modification. There must be one.
+    /// Returns the progress of the staged run for modification. Panics if there is no staged run.
     pub fn staging_mut(&mut self) -> &mut record::Staging {
         self.record_mut()
             .staging
@@ -28,11 +30,12 @@ impl Draft<'_> {
             .expect("the caller has found the staging")
     }
 
-    /// Lets this step change the staged run like any other, and end with [`Draft::finish_chunk`] or
+    /// Lets this step change the staged run like any other run. The step must then call [`Draft::finish_chunk`] or
     /// [`Draft::publish_staged`]. Before the first chunk, the run is created from `first_event`.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT` if that event starts no run of this workflow, and `DATA_LOSS` if the run's rows are missing.
+    /// `INVALID_ARGUMENT` if `first_event` starts no run of this workflow, and `DATA_LOSS` if the run's rows are
+    /// missing.
     pub fn open_staged(&mut self, first_event: Option<&HistoryEvent>) -> Result<(), Rejection> {
         let run_id = self.staging_mut().run_id.clone();
         let chunks = self.staging_mut().chunks;
@@ -62,10 +65,10 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Folds a batch of another history's events, and appends it unchanged.
+    /// Folds an event batch from another run's history, and appends it unchanged.
     ///
     /// # Errors
-    /// `INVALID_ARGUMENT` if the batch is empty or its ids do not continue the history.
+    /// `INVALID_ARGUMENT` if the event batch is empty or its ids do not continue the history.
     pub fn append_copies(&mut self, run_id: &str, batch: Vec<HistoryEvent>) -> Result<(), Rejection> {
         self.spend(batch.len() * budget::EVENT_WORK);
         let limits = self.ctx.limits;
@@ -91,7 +94,8 @@ impl Draft<'_> {
         writing.deferred.finish(run);
     }
 
-    /// Ends a step that has changed only the staged run. Writes its own rows, but none that would make it visible.
+    /// Ends a step that has changed only the staged run. Writes the run's history and state, but no task, deadline or
+    /// visibility row.
     pub fn finish_chunk(mut self, run_id: &str, reply: Reply) -> Step {
         self.flush_buffer_for_task(run_id);
         self.end_batch(run_id);

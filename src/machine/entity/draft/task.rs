@@ -1,4 +1,5 @@
-//! Workflow task operations that any transition may need: scheduling a task, persisting its start, and failing it.
+//! The workflow task operations that any handler may need: scheduling a task, persisting its start, and failing it.
+//! They are methods of the draft.
 
 use alloc::string::ToString;
 
@@ -69,8 +70,8 @@ impl Draft<'_> {
         self.leave_outdated_sticky_queue(run_id);
     }
 
-    /// Moves a new workflow task to the normal queue if it must go to another version than the sticky worker's. That
-    /// worker may be gone, in which case the task would wait for the sticky timeout.
+    /// Moves a new workflow task to the normal queue if the task must go to a different deployment version than the
+    /// sticky worker has. That worker may be gone, in which case the task would wait for the sticky timeout.
     pub(super) fn leave_outdated_sticky_queue(&mut self, run_id: &str) {
         if routing::is_sticky_outdated(self, self.run(run_id)) {
             workflow_task::move_to_normal_queue(self, run_id);
@@ -85,7 +86,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Persists the run's speculative task and soft start, even if they are newer than the step's transition.
+    /// Persists the run's speculative task and soft start, even if this step created them after it called
+    /// [`Draft::begin_transition`].
     pub fn persist_soft_task(&mut self, run_id: &str) {
         self.begin_transition(run_id);
         self.write_speculative_task(run_id);
@@ -100,7 +102,7 @@ impl Draft<'_> {
     }
 
     /// Persists `soft` as the start of the pending workflow task. The started event is written exactly as the worker
-    /// saw it, and ends the batch. A retry is only marked as started; its events are written when it completes.
+    /// saw it, and ends the event batch. A retry is only marked as started; its events are written when it completes.
     pub fn persist_task_start_with(&mut self, run_id: &str, soft: SoftStart) {
         let limits = self.ctx.limits;
         let run = self.run_mut(run_id);
@@ -193,6 +195,7 @@ pub(super) fn start_to_close_timeout(run: &Run, attempt: i32, limits: &Limits) -
     if attempt <= FREE_ATTEMPTS {
         return duration(base);
     }
+    // The extra time doubles with each attempt. The cap of 32 keeps the shift from overflowing.
     let doublings = u32::try_from(attempt - FREE_ATTEMPTS - 1).unwrap_or(0).min(32);
     let extra_ms = FIRST_EXTRA_MS
         .saturating_mul(1 << doublings)

@@ -97,6 +97,7 @@ fn info(entity: &EntityId, run: &Run, now: UnixNanos) -> Option<NexusOperationEx
         service: shared.service,
         operation: shared.operation,
         status: status(run.head.status()).into(),
+        // A closed operation has the unspecified state, 0.
         state: if run.is_running() { shared.state } else { 0 },
         schedule_to_close_timeout: shared.schedule_to_close_timeout,
         schedule_to_start_timeout: shared.schedule_to_start_timeout,

@@ -29,8 +29,8 @@ struct EndRequest<'a> {
     reason: &'a str,
 }
 
-/// Requests cancellation. The handler is asked once the operation has started, and decides how it ends. A retry with
-/// the same request id succeeds, even after the operation has closed.
+/// Requests cancellation. The operation's handler is asked once the operation has started, and the handler decides how
+/// the operation ends. A retry with the same request id succeeds, even after the operation has closed.
 pub(crate) fn request_cancel(mut draft: Draft<'_>, request: &RequestCancelNexusOperationExecutionRequest) -> Step {
     let RequestCancelNexusOperationExecutionRequest {
         operation_id,
@@ -147,7 +147,7 @@ pub(crate) fn terminate(mut draft: Draft<'_>, request: &TerminateNexusOperationE
     draft.finish(reply::done())
 }
 
-/// Purges the run. An open run is terminated first, so that its completion callbacks are delivered.
+/// Deletes all of the run's rows. An open run is terminated first, so that its completion callbacks are delivered.
 pub(crate) fn delete(mut draft: Draft<'_>, request: &DeleteNexusOperationExecutionRequest) -> Step {
     let checked = check_ids(&request.operation_id, &request.run_id, draft.ctx().limits);
     let run_id = match checked.and_then(|()| draft.find_run(&request.run_id)) {

@@ -1,4 +1,5 @@
-//! Applies the events of a standalone operation to its run, and closes the run with the operation.
+//! Applies the events of a standalone Nexus operation to its run, and closes the run when the operation ends.
+//! `Draft::add_event` passes the events here instead of writing them to a history.
 
 use alloc::vec;
 
@@ -24,7 +25,8 @@ pub(crate) fn record_event(draft: &mut Draft<'_>, run_id: &str, mut event: Histo
         .get_or_insert_default()
         .attached_links
         .append(&mut event.links);
-    // The failure that wraps the cause only names the operation, which the client already knows.
+    // The failure that wraps the cause only names the operation, which the client already knows. So keep only the
+    // cause.
     let cause = |failure: Option<Failure>| *failure.and_then(|failure| failure.cause).unwrap_or_default();
     let (status, outcome) = match event.attributes {
         Some(A::NexusOperationCompletedEventAttributes(a)) => (Status::Completed, Ok(a.result)),

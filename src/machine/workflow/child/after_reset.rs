@@ -1,4 +1,5 @@
-//! Recovers the outcomes of children after their parent is reset. They may have closed while no parent run was open.
+//! Recovers the outcomes of children after their parent is reset. A child may have closed while no run of its parent
+//! was open, in which case nobody recorded its outcome. A reset or a restore calls [`await_children`].
 //!
 //! # Contract
 //! The new run sends `AwaitChild` to every child whose start it has recorded.
@@ -114,6 +115,7 @@ pub(crate) fn on_await_reply(
     let closed_child = ClosedChild {
         child: &child,
         execution: &execution,
+        // A started event that is still buffered has a negative placeholder as its id. Use 0 in that case.
         started_event_id: child.started_event_id.max(0),
     };
     let Some(event) = closed_child.event(&end) else { return };
@@ -142,7 +144,8 @@ fn send_await_child(draft: &mut Draft<'_>, run_id: &str, child: record::Child, c
 }
 
 /// Returns where a closed run's outcome is stored, or which run to check next. The next run is the one that replaced
-/// `run` in a reset, or otherwise its successor. Both are newer than `run`, so the search terminates.
+/// `run` in a reset, or otherwise its retry, its next cron run or the run that it continued as. Both are newer than
+/// `run`, so the search terminates.
 fn outcome_of(run: &Run) -> ChildOutcome {
     let head = &run.head;
     match [&head.reset_run_id, &head.successor_run_id]

@@ -33,6 +33,7 @@ pub(super) fn apply(
     };
     let canceled = Attributes::TimerCanceledEventAttributes(canceled);
     draft.add_command_event(&ctx.run_id, canceled, command.user_metadata.as_ref());
+    // The timer's fired event may have been the only buffered event. If so, a later command may now close the run.
     ctx.has_buffered = ctx.has_buffered && draft.has_buffered(&ctx.run_id);
     Ok(())
 }

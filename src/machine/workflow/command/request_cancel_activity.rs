@@ -29,6 +29,8 @@ pub(crate) fn apply(
     let not_started = pending.is_some_and(|a| !activity::is_started(a));
     let can_cancel = match pending {
         Some(activity) => !activity.cancel_requested,
+        // The activity may have closed during this workflow task. The workflow has not seen the buffered close event,
+        // so its command is still valid.
         None => {
             let buffered = draft.run(&ctx.run_id).buffered.iter();
             let closed = || {

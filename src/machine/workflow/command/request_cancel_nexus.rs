@@ -33,7 +33,8 @@ pub(crate) fn apply(
             ));
         }
         Some(_) => {}
-        // The workflow has not seen a closing event that is still buffered, and needs its command's event to replay.
+        // The operation may have closed during this workflow task. The workflow has not seen the buffered closing
+        // event, so accept the command: a replay needs the event that the command adds.
         None => {
             let buffered = || {
                 run.buffered

@@ -34,7 +34,8 @@ pub(crate) fn apply(
         ("StartToCloseTimeout", requested.start_to_close_timeout),
     ]);
     let timeouts = timeouts.map_err(|(name, reason)| bad_field(&format!("{name} is invalid: {reason}")))?;
-    // The input of a system operation has several payloads, each of which has been checked.
+    // The input for the built-in endpoint is a request with several payloads. `system::check` has checked the size of
+    // each, so the limit does not apply to the whole input.
     let input_bytes = validate::encoded_len(requested.input.as_ref());
     if requested.endpoint != system::ENDPOINT && !validate::blob_fits(input_bytes, limits) {
         return Err(CommandFailure {
@@ -78,7 +79,8 @@ pub(crate) fn apply(
     Ok(())
 }
 
-/// Returns the id of the command's endpoint. The system endpoint has none, and validates the command instead.
+/// Returns the id of the command's endpoint. The built-in endpoint (`nexus/system.rs`) has no id, so for that endpoint
+/// this validates the command and returns an empty string.
 fn endpoint_id(draft: &Draft<'_>, requested: &Requested) -> Result<String, CommandFailure> {
     let name = &requested.endpoint;
     if name != system::ENDPOINT {

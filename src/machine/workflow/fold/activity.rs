@@ -1,4 +1,6 @@
 //! Folds activity events. An activity is pending from its scheduled event until its close event.
+//!
+//! A *stamp* is a counter that is copied into each offered task, so incrementing it invalidates the earlier offers.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -80,7 +82,7 @@ pub fn closed(run: &mut Run, scheduled_event_id: i64) {
     }
 }
 
-/// Calls [`update_pause_info`] if this step changed the set of paused activities. That function scans all pending
+/// Calls [`update_pause_info`] if this step changed the set of paused activities. `update_pause_info` scans all pending
 /// activities, so it runs once per step instead of once per activity.
 pub(crate) fn update_pause_info_if_changed(run: &mut Run) {
     let is_paused = |activity: Option<&record::Activity>| activity.is_some_and(|activity| activity.paused);

@@ -1,4 +1,5 @@
-//! Maintains the search attributes that record which worker builds have run a workflow and which deployment it uses.
+//! Maintains the search attributes that record which worker builds have run a workflow and which deployment it uses. It
+//! is called while events are applied to a run (`workflow/fold.rs`).
 //!
 //! # Contract
 //! The first entry of `BuildIds` is a sentinel: `unversioned` while the workflow has no deployment, or
@@ -28,7 +29,7 @@ const USED_VERSIONS: &str = "TemporalUsedWorkerDeploymentVersions";
 const BEHAVIOR: &str = "TemporalWorkflowVersioningBehavior";
 const UNVERSIONED: &str = "unversioned";
 
-/// Pending changes to these attributes. Batching them means that each list is decoded and encoded only once, however
+/// Pending changes to these attributes. Collecting them means that each list is decoded and encoded only once, however
 /// many events change it.
 #[derive(Debug, Default)]
 pub struct Builds {

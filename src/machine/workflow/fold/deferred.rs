@@ -1,6 +1,7 @@
 //! Event effects whose cost grows with the size of the run. They are collected and applied once for many events.
 //!
-//! A reset folds tens of thousands of events in one step, so the cost of folding an event must depend only on its size.
+//! A reset folds tens of thousands of events in one step, so the cost of folding an event must depend only on the size
+//! of that event.
 
 use super::activity::{restamp, update_pause_info};
 use super::builds::Builds;
@@ -18,7 +19,8 @@ pub struct Deferred {
 impl Deferred {
     /// Applies the deferred effects to the run that the events were folded into.
     pub fn finish(&mut self, run: &mut Run) {
-        // A new stamp invalidates the tasks that were offered before the change.
+        // Each offered task carries its activity's *stamp*, a counter. Incrementing the stamp invalidates the tasks
+        // that were offered before the change.
         if core::mem::take(&mut self.priority_changed) {
             restamp(run, |activity| activity.offered);
         }

@@ -1,4 +1,6 @@
 //! Folds timer, signal, search attribute and memo events.
+//!
+//! A *back-link* records which event a signal's request id produced.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -32,7 +34,8 @@ pub fn timer_started(run: &mut Run, event: &HistoryEvent, a: &TimerStartedEventA
 
 /// Removes a timer that has fired or was canceled.
 pub fn timer_closed(run: &mut Run, started_event_id: i64) {
-    // As with activities, the id may have been reused while this event was buffered.
+    // During a rebuild, the timer id may already belong to a newer timer, if the workflow reused the id while this
+    // event was buffered. So remove the id only if it still refers to this timer.
     if let Some(timer) = run.timers.remove(&started_event_id)
         && run.timer_ids.get(&timer.timer_id) == Some(&started_event_id)
     {
@@ -44,6 +47,7 @@ pub fn timer_closed(run: &mut Run, started_event_id: i64) {
 pub fn signaled(run: &mut Run, event: &HistoryEvent, a: &WorkflowExecutionSignaledEventAttributes, limits: &Limits) {
     run.head.signal_count += 1;
     if !a.request_id.is_empty() {
+        // The stored id is 0 if back-links are off. An event whose own id is 0 is still buffered.
         let event_id = match event.event_id {
             _ if !limits.signal_backlinks => 0,
             0 => BUFFERED_EVENT_ID,

@@ -1,9 +1,12 @@
 //! Folds the events of Nexus operations.
 //!
+//! A *call* is a request that the server sends to the operation's handler, and repeats until it has an outcome
+//! (`entity/calls.rs`).
+//!
 //! # Contract
-//! A cancellation request and the operation's start may be folded in either order, because a buffered started event is
-//! numbered after the commands of the workflow task that it waited for. Whichever comes second makes the cancel call
-//! pending.
+//! A cancellation request and the operation's start may be folded in either order, because a started event that was
+//! buffered during a workflow task is written to the history after that task's commands. Whichever comes second makes
+//! the cancel call pending.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -20,7 +23,8 @@ use bristlecone_proto::time::{UnixNanos, nanos};
 use crate::entity::{Run, calls};
 use crate::nexus;
 
-/// Applies an event of a Nexus operation. `batch_id` is the id of the first event in the event's batch.
+/// Applies an event of a Nexus operation. `batch_id` is the id of the first event in the history row that stores the
+/// event.
 pub fn apply(run: &mut Run, event: &HistoryEvent, batch_id: i64) {
     let Some(attributes) = &event.attributes else { return };
     let time = event.event_time.as_ref().map_or(0, nanos);

@@ -51,9 +51,10 @@ pub fn updated(
     let after = effective(run.head.versioning.as_ref());
     let version_changed = after != before;
     if version_changed {
-        // The run's tasks now go to different workers.
+        // The run's tasks now go to different workers, so the run leaves its sticky queue.
         run.head.sticky = None;
-        // Pinning ends a transition, which is how an operator rescues a run from a version that fails its tasks.
+        // Pinning ends the run's move to another version. That is how an operator rescues a run from a version that
+        // fails its tasks.
         if let (VersioningBehavior::Pinned, Some(versioning)) = (after.0, &mut run.head.versioning) {
             versioning.version_transition = None;
         }

@@ -1,4 +1,6 @@
 //! Folds pause and unpause events. A paused run's tasks are not dispatched.
+//!
+//! A *stamp* is a counter that is copied into each offered task, so incrementing it invalidates the earlier offers.
 
 use alloc::vec::Vec;
 
@@ -38,7 +40,8 @@ pub fn unpaused(run: &mut Run, request_id: &str, deferred: &mut Deferred) {
     deferred.pause_changed = true;
 }
 
-/// Clears the activities' exemptions from the workflow pause. An exemption lasts for only one pause.
+/// Clears the exemptions that let an activity run although its workflow is paused (`activity/operator.rs`). An
+/// exemption lasts for only one pause.
 pub(super) fn end_exemptions(run: &mut Run) {
     let exempt = run
         .activities

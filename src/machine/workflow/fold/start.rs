@@ -1,4 +1,7 @@
-//! Creates a run from its WorkflowExecutionStarted event.
+//! Creates a run from its WorkflowExecutionStarted event. New runs, rebuilt runs and the loader of stored runs all use
+//! it.
+//!
+//! A run's *fields* row has its memo and search attributes.
 
 use alloc::boxed::Box;
 use alloc::string::ToString;
@@ -132,7 +135,8 @@ fn versioning(started: &WorkflowExecutionStartedEventAttributes) -> Option<Workf
     (info != WorkflowExecutionVersioningInfo::default()).then_some(info)
 }
 
-/// Returns the upgrade that the previous run declined, which matters only if this run stays on the same version.
+/// Returns routing state with the upgrade to a newer deployment version that the previous run declined. It matters only
+/// if this run stays pinned to the same version.
 fn routing(started: &WorkflowExecutionStartedEventAttributes) -> Option<Box<record::RunRouting>> {
     let stays_on_version = started.inherited_pinned_version.is_some();
     if !stays_on_version {

@@ -1,4 +1,8 @@
 //! Folds the events that set up and advance a run's virtual clock.
+//!
+//! The *virtual clock* shows real time plus an *offset*, which is the time that the run has skipped
+//! (`workflow/time_skipping.rs`). A *session* lasts until the settings are replaced, and allows a limited number of
+//! skips.
 
 use alloc::boxed::Box;
 

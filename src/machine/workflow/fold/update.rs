@@ -95,8 +95,8 @@ pub fn number_request(run: &mut Run, event: &HistoryEvent, request_id: &str) {
     }
 }
 
-/// Registers an update's first request, if it has callbacks or links. Only then does a link refer to its request id,
-/// and each id enlarges the head.
+/// Registers the request that created an update, if the request has callbacks or links. Other requests are left out,
+/// because no link refers to their request ids and each id enlarges the head.
 fn attach_own(run: &mut Run, event: &HistoryEvent, update_id: &str, request: Option<&Request>) {
     if let Some(request) =
         request.filter(|request| !request.completion_callbacks.is_empty() || !request.links.is_empty())

@@ -86,15 +86,16 @@ pub fn completed(
     }
 }
 
-/// Copies the versioning behavior and deployment that the worker reported to the run. Ends a transition to that
-/// version, and a one-time override that names it.
+/// Copies the versioning behavior and deployment that the worker reported to the run. If the run was moving to that
+/// version, the move (its *version transition*) ends. A one-time override that names the version is removed.
 fn copy_versioning(head: &mut record::Head, a: &WorkflowTaskCompletedEventAttributes) {
     let has_behavior = a.versioning_behavior != VersioningBehavior::Unspecified as i32;
     if let Some(versioning) = &mut head.versioning {
         versioning
             .version_transition
             .take_if(|transition| match &transition.deployment_version {
-                // An unversioned worker may name a deployment, but its event never has a behavior.
+                // The run is moving to unversioned workers. Such a worker may name a deployment, but its event never
+                // has a behavior, so recognize it by that.
                 None if !has_behavior => true,
                 target => *target == a.deployment_version,
             });
@@ -179,7 +180,8 @@ pub fn retry_timed_out(run: &mut Run, limits: &Limits) {
     not_completed(run, true, limits);
 }
 
-/// Returns whether the server itself failed the first attempt, which then says nothing about why the retries fail.
+/// Returns whether the server itself failed the first attempt. The recorded cause then says nothing about why the
+/// retries fail, so the caller replaces it.
 fn is_missing_cause(run: &Run) -> bool {
     run.head.last_problem.ends_with("ForceCloseCommand")
 }
@@ -242,7 +244,8 @@ pub fn not_completed(run: &mut Run, count_attempt: bool, limits: &Limits) {
 const TIMED_OUT: &str = "category=WorkflowTaskTimedOut,cause=WorkflowTaskTimedOutCauseStartToClose";
 const REPORTED_PROBLEMS: &str = "TemporalReportedProblems";
 
-/// Sets the search attribute that shows the run's last problem, if it has had enough of them in a row.
+/// Sets the search attribute that shows why the run's workflow task last failed or timed out, once that has happened
+/// `problems_reported_from` times in a row.
 pub fn report_problems(run: &mut Run, limits: &Limits) {
     let threshold = limits.problems_reported_from;
     if threshold > 0 && run.head.workflow_task_problems >= threshold {

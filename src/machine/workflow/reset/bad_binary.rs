@@ -1,10 +1,10 @@
 //! Automatically resets a run to the first workflow task that a bad binary completed.
 //!
 //! # Contract
-//! Operators mark worker binaries as bad. If an open run has a resettable reset point for such a binary, the run's next
-//! transition sends a reset request to its own entity. The request goes through the outbox because the histories must
-//! be read outside the state machine. The reset is skipped if, when the request arrives, the run is no longer current
-//! or has children.
+//! Operators mark worker binaries as bad. If an open run has a resettable reset point for such a binary, the next step
+//! that changes the run sends a reset request to its own entity. The request goes through the outbox because the
+//! histories must be read outside the state machine. The reset is skipped if, when the request arrives, the run is no
+//! longer current or has children.
 
 use bristlecone_proto::entity::{Reset, input::Kind};
 use bristlecone_proto::temporal::api::common::v1::WorkflowExecution;
@@ -19,7 +19,7 @@ use crate::entity::draft::Draft;
 impl Draft<'_> {
     /// Sends a reset to this entity if a bad binary has processed the run and no such reset is in flight.
     pub(crate) fn reset_from_bad_binary(&mut self, run_id: &str) {
-        // A run with pending children is not reset. The transition that closes the last child checks again.
+        // A run with pending children is not reset. The step that closes the last child checks again.
         if self.ctx().namespace.bad_binaries.is_empty()
             || !self.run(run_id).children.is_empty()
             || self.is_reset_in_flight(run_id)

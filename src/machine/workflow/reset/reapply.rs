@@ -1,5 +1,8 @@
 //! Reapplies external events from after the reset point to the new run.
 //!
+//! The *reset point* is the workflow task to which the base run returns. Its *successors* are the runs that followed it
+//! through continue-as-new.
+//!
 //! # Contract
 //! | Event after the reset point | In the new run |
 //! |---|---|
@@ -79,8 +82,8 @@ pub(crate) fn update_request(event: &HistoryEvent) -> Option<&Request> {
 }
 
 /// Adds the eligible events in `after` to the new run. `count` events have been reapplied before, and the new total is
-/// returned. `in_base_run` says whether the first event is one of the base run. Event ids restart in each successor
-/// run, so its child events refer to different children.
+/// returned. `in_base_run` says whether the first event belongs to the base run. Child events are copied only from the
+/// base run, because event ids restart in each successor and would refer to different children.
 ///
 /// Rejects the reset if the total exceeds the history's event limit, or if too many updates would wait for a worker.
 pub(super) fn reapply(
@@ -193,8 +196,8 @@ fn admitted(
     Some(A::WorkflowExecutionUpdateAdmittedEventAttributes(attributes))
 }
 
-/// Returns whether the event starts or closes an operation that is pending in the new run. The request id tells it from
-/// an operation with the same scheduled event id in a successor run.
+/// Returns whether the event starts or closes a Nexus operation that is pending in the new run. The request id
+/// distinguishes that operation from one with the same scheduled event id in a successor run.
 fn advances_nexus_operation(draft: &Draft<'_>, run_id: &str, attributes: &A) -> bool {
     let operations = &draft.run(run_id).nexus_operations;
     let pending = |id: i64, request_id: &str| operations.get(&id).filter(|known| known.request_id == request_id);
@@ -223,10 +226,12 @@ fn initiated_child(attributes: &A) -> Option<i64> {
 /// Copies a child's start or close event if the child is pending in the new run.
 fn child_event(draft: &Draft<'_>, run_id: &str, attributes: &A) -> Option<A> {
     let children = &draft.run(run_id).children;
+    // A started event that is still buffered has a negative placeholder as its id. Use 0 in that case.
     let started = |initiated: &i64| children.get(initiated).map(|child| child.started_event_id.max(0));
     let mut copy = attributes.clone();
     match &mut copy {
         A::StartChildWorkflowExecutionFailedEventAttributes(a) => {
+            // Skip the event unless its child is in `children`.
             children.get(&a.initiated_event_id)?;
         }
         A::ChildWorkflowExecutionStartedEventAttributes(a) => {

@@ -1,4 +1,5 @@
-//! Resends the child starts, signals and cancellation requests that were pending at the reset point.
+//! Resends the child starts, signals and cancellation requests that were pending at the reset point. A reset calls this
+//! for its new run, and `import.rs` calls it for a restored run.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -31,7 +32,8 @@ pub(crate) fn unanswered(run: &Run) -> BTreeSet<i64> {
 }
 
 /// Resends each pending request from the new run. A `StartChild` that is still in flight is not resent, because its
-/// reply is redirected to the new run. `staged` has the initiated events that earlier steps wrote, by ascending id.
+/// reply is redirected to the new run. If the run was written in several steps, `staged` has the initiated events that
+/// the earlier steps wrote, by ascending id.
 ///
 /// # Errors
 /// As [`isolation::check_resend`], or `ABORTED` if an event is missing from `staged`.

@@ -1,6 +1,9 @@
 //! Resets a workflow whose history is too large for one step. The new run is *staged*: written in chunks, and invisible
 //! until a last step publishes it (`entity/staging.rs`).
 //!
+//! The *reset point* is the workflow task to which the base run returns. The *cursor* is the position up to which the
+//! chunks have read the old histories.
+//!
 //! # Contract
 //! The chunks copy the events before the reset point, and then reapply the later ones. The workflow keeps running
 //! meanwhile. The reset takes effect in the step that publishes the run, which also reapplies the events that the
@@ -87,7 +90,7 @@ pub(super) fn publish(
         draft.last_task_id().max(draft.run(base_id).last_task_id()),
     );
     draft.publish_staged();
-    // A request with another id may have staged the run.
+    // An earlier reset request with a different id may have staged the run, so record this request's id in its place.
     let request_ids = &mut draft.run_mut(new_run_id).head.request_ids;
     let of_reset = request_ids
         .iter()
@@ -101,7 +104,7 @@ pub(super) fn publish(
     Ok(new_run_id.clone())
 }
 
-/// Returns whether the next event is one of the base run, and how many events have been reapplied.
+/// Returns whether the next event belongs to the base run, and how many events have been reapplied.
 fn position(staging: &record::Staging) -> (bool, i64) {
     (
         staging
@@ -112,7 +115,8 @@ fn position(staging: &record::Staging) -> (bool, i64) {
     )
 }
 
-/// Finishes the callbacks of completed updates. The run that the events come from has made them due.
+/// Marks the callbacks of completed updates as succeeded, so that they are not delivered again. The run that the events
+/// were copied from is responsible for delivering them.
 pub(crate) fn skip_delivered_callbacks(run: &mut Run) {
     let is_completed = |update_id: &str| {
         run.update(update_id)

@@ -53,7 +53,8 @@ pub(crate) fn for_continue_as_new(
     queue: Option<&TaskQueue>,
     initial: Initial,
 ) -> InheritedVersioning {
-    // A run that was told about a new target and continues as new has either upgraded or declined to.
+    // A pinned run is told when its queue routes to a newer version, the *target*. If it then continues as new, it has
+    // either upgraded or declined to, so the next run inherits that target as declined.
     let routing = run.head.routing.as_deref();
     let declined_upgrade = routing.and_then(|routing| {
         routing

@@ -75,7 +75,8 @@ fn check_basic_fields(request: &mut StartWorkflowExecutionRequest, draft: &Draft
     cron::validate(&request.cron_schedule, draft.now()).map_err(|error| reply::invalid_argument(error.text()))?;
     let workflow_type = request.workflow_type.as_ref().map_or("", |t| &t.name);
     validate::required(workflow_type, "WorkflowType", limits).map_err(invalid)?;
-    request.task_queue = Some(validate::task_queue(request.task_queue.as_ref(), "", limits).map_err(invalid)?);
+    request.task_queue =
+        Some(validate::task_queue(request.task_queue.as_ref(), validate::NO_DEFAULT_NAME, limits).map_err(invalid)?);
     Ok(())
 }
 

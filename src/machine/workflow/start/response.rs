@@ -22,7 +22,7 @@ use crate::workflow::fold;
 use crate::workflow::workflow_task::response as task_response;
 
 /// Returns the reply for a newly started run. For an eager start, `eager` holds the history of the first workflow task.
-/// That task's token is an encoded `entity.v1.WorkflowTaskToken`, which the frontend must seal.
+/// That task's token is an encoded `entity.v1.WorkflowTaskToken`, which the frontend must sign.
 pub fn started(draft: &Draft<'_>, run_id: &str, eager: Option<Vec<HistoryEvent>>) -> Reply {
     let run = draft.run(run_id);
     to_reply(StartWorkflowExecutionResponse {
@@ -148,6 +148,7 @@ fn link_to_event(draft: &Draft<'_>, run_id: &str, reference: Reference) -> Link 
 
 /// Returns the three events of an eager start, if the first attempt of its workflow task is still in progress.
 fn first_events(run: &Run) -> Option<Vec<HistoryEvent>> {
+    // The id of the task's started event, which follows the run's started event and the task's scheduled event.
     const STARTED: i64 = 3;
     let task = run.head.workflow_task.as_ref()?;
     if task.started_event_id != STARTED || task.attempt > 1 {

@@ -42,6 +42,7 @@ pub(super) fn admit(
     run_id: &str,
     request: &UpdateWorkflowExecutionRequest,
 ) -> Result<UpdateStatus, Rejection> {
+    // From this attempt on, the workflow task counts as failing and updates are rejected.
     const FAILING_ATTEMPT: i32 = 3;
     let limits = draft.ctx().limits;
     let request = validate::update(request.request.as_ref(), limits).map_err(reply::invalid_argument)?;
@@ -64,6 +65,7 @@ pub(super) fn admit(
         let message = "Unable to perform workflow execution update due to Workflow Task in failed state.";
         return Err(reply::workflow_not_ready(message));
     }
+    // The workflow has tried to close, and failed because of buffered events. Let its current task close it.
     if run.head.close_attempted && (run.has_started_task() || run.soft_start.is_some()) {
         return Err(reply::busy_workflow(
             "workflow operation can not be applied because workflow is closing",

@@ -176,7 +176,8 @@ fn readmit(draft: &mut Draft<'_>, run_id: &str, id: &str, body: &Body) -> Result
              automatically by retries"
         )));
     };
-    // The id becomes part of a key, and this request has not been through admission.
+    // The id becomes part of a row's key, and this request comes from the worker without the checks of `admit.rs`. So
+    // check it here.
     validate::length(id, "UpdateId", draft.ctx().limits).map_err(bad)?;
     check_total(draft.run(run_id), draft.ctx().limits).map_err(CommandFailure::rejected)?;
     let request = callbacks::checked(&request, draft.ctx())

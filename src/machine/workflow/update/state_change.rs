@@ -1,4 +1,6 @@
 //! Reports update state changes to waiting callers, and ends updates that the worker did not resolve.
+//!
+//! A run's *successor* is its retry, its next cron run, or the run that it continues as.
 
 use alloc::boxed::Box;
 use alloc::string::{String, ToString};

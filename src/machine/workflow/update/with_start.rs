@@ -41,6 +41,7 @@ pub(crate) fn update_with_start(mut draft: Draft<'_>, input: &UpdateWithStart) -
         .as_ref()
         .and_then(|request| request.meta.as_ref())
         .map_or("", |meta| &meta.update_id);
+    // The empty id finds the current run.
     if let Ok(run_id) = draft.find_run("") {
         let run = draft.run(&run_id);
         let known = status(run, id);

@@ -1,5 +1,8 @@
 //! RespondWorkflowTaskCompleted: turns the worker's commands into events.
 //!
+//! A *heartbeat* is a completion that only asks for a new task, as a worker does while it runs local activities. A
+//! *paged* completion arrives in several requests (`pages.rs`).
+//!
 //! # Contract
 //! A completion is one step, however many commands it has. It writes events in this order:
 //! 1. the scheduled and started events, if this is a retried attempt;
@@ -39,8 +42,8 @@ use crate::workflow::command::{self, CommandContext, CommandFailure};
 use crate::workflow::{routing, terminate, update};
 use crate::{Step, activity, versioning};
 
-/// The events of a paged completion are split into batches of about this size, because a page of history never splits
-/// a batch, and must fit into a response.
+/// The events of a paged completion are split into event batches of about this size. A page of a history response never
+/// splits an event batch, so each event batch must fit into one response.
 const PAGED_BATCH_BYTES: usize = 1 << 20;
 
 /// Handles RespondWorkflowTaskCompleted.
@@ -68,7 +71,8 @@ fn take_page(mut draft: Draft<'_>, token: &WorkflowTaskToken, request: &Request)
     let Some(task) = draft.run(&token.run_id).head.workflow_task.clone() else {
         return draft.reject(reply::workflow_task_not_found());
     };
-    // An intermediate page writes nothing, not even the start of its task.
+    // An intermediate page writes nothing, not even the start of its task. So discard the changes that checking the
+    // token has made.
     let mut draft = draft.restart();
     let run = draft.run(&token.run_id);
     if !request.intermediate_page {
@@ -183,7 +187,7 @@ fn reply_for_retry(draft: &Draft<'_>, token: &WorkflowTaskToken) -> Option<Workf
     })
 }
 
-/// Validates the token and the request. On success, the task's start is durable in the draft.
+/// Validates the token and the request. On success, the step will persist the task's start.
 fn validate_completion(draft: &mut Draft<'_>, token: &WorkflowTaskToken, request: &Request) -> Result<(), Rejection> {
     token::accept(draft, token)?;
     let run = draft.run(&token.run_id);
@@ -332,7 +336,8 @@ fn apply_completion(
     for (_, message) in unreferenced {
         update::message::apply(draft, run_id, &message)?;
     }
-    // A worker that forces a new task may still be processing the updates that it was sent.
+    // Reject the updates that the worker has not processed, unless it forces a new task. It may then still be
+    // processing them.
     if !request.force_create_new_workflow_task && draft.run(run_id).is_running() {
         draft.reject_unprocessed_updates(run_id);
     }
@@ -342,6 +347,8 @@ fn apply_completion(
 /// Returns whether this completes a speculative task that can be discarded without writing events: it did nothing but
 /// reject updates, and the worker can roll back the events that it received with the task.
 fn is_discardable(draft: &Draft<'_>, token: &WorkflowTaskToken, request: &Request) -> bool {
+    // With no new events, the next event id is two past the previous task's started event: only that task's completed
+    // event lies between them.
     const WORKFLOW_TASK_EVENTS: i64 = 2;
     let Some(run) = draft
         .get(&token.run_id)
@@ -421,7 +428,7 @@ fn completed_attributes(
     let is_versioned = options.is_some_and(|o| o.worker_versioning_mode() == WorkerVersioningMode::Versioned);
     let deployment_name = options.map(|o| &o.deployment_name).filter(|name| !name.is_empty());
     let series_name = request.deployment.as_ref().map(|deployment| &deployment.series_name);
-    // Some SDKs report a default versioning behavior even for an unversioned worker.
+    // Some SDKs report a default versioning behavior even for an unversioned worker. Record it as unspecified (0).
     let ignores_behavior = options.is_some() && !is_versioned;
     WorkflowTaskCompletedEventAttributes {
         scheduled_event_id,
@@ -452,7 +459,8 @@ fn deployment_version(request: &Request) -> Option<WorkerDeploymentVersion> {
     versioning::of_parts((&deployment.series_name, &deployment.build_id))
 }
 
-/// Returns the version under which the worker polls. The Go SDK names a deployment even if its worker is unversioned.
+/// Returns the deployment version under which the worker polls, or an empty string if the worker is unversioned. The Go
+/// SDK names a deployment even then, so the name alone does not decide.
 fn worker_version(request: &Request) -> String {
     let is_versioned = match &request.deployment_options {
         Some(options) => options.worker_versioning_mode() == WorkerVersioningMode::Versioned,
@@ -533,7 +541,8 @@ fn finish_completion(
                 next = start_next(&mut draft, run_id, request);
             }
         } else if !run.admitted.is_empty() {
-            // Accepting an update may have buffered the events that attach callbacks to it.
+            // Accepting an update may have buffered the events that attach callbacks to it, so write them before the
+            // next task.
             draft.flush_buffer(run_id);
             draft.end_batch(run_id);
             next = next_for_updates(&mut draft, run_id, request);
@@ -560,7 +569,8 @@ pub(crate) fn started_by_completion(run: &Run) -> bool {
 }
 
 /// Returns whether the response carries the next workflow task: the worker has asked for it, and its version may start
-/// it. A worker that forces the task is still running local activities, so a change of the routing waits for it.
+/// it. A worker that forces the task is still running local activities, so it gets the task even if the queue now
+/// routes to another version.
 fn returns_next_task(draft: &Draft<'_>, run_id: &str, request: &Request) -> bool {
     let run = draft.run(run_id);
     let version = worker_version(request);
@@ -599,7 +609,8 @@ fn next_for_updates(draft: &mut Draft<'_>, run_id: &str, request: &Request) -> O
     Some(started)
 }
 
-/// Describes the worker that gets the next task in the response. Its stamp is omitted if it uses build id versioning.
+/// Describes the worker that gets the next task in the response. Its build id (`stamp`) is omitted if the worker uses
+/// build id versioning.
 fn worker(request: &Request) -> start::Worker<'_> {
     let stamp = request
         .worker_version_stamp

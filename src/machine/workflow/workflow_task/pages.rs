@@ -1,4 +1,4 @@
-//! Assembles a workflow task completion that is too large for one request.
+//! Assembles a workflow task completion that is too large for one request. `complete.rs` passes each page here.
 //!
 //! # Contract
 //! The worker sends intermediate pages, which have only commands, and then the final page. Pages exist only in the
@@ -60,7 +60,7 @@ pub(super) fn add(
         ..CompletionPages::default()
     };
     let mut pages = of_task(run, token).cloned().unwrap_or_else(first);
-    // A retry does not replace the page.
+    // If the worker sends a page again, the first copy is kept.
     pages.commands.entry(request.page_number).or_insert_with(|| {
         pages.encoded_bytes += request.commands.iter().map(Message::encoded_len).sum::<usize>();
         request.commands.as_slice().into()

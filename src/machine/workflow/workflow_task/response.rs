@@ -1,4 +1,7 @@
 //! Builds the response that a worker receives for a started workflow task, except for the history and queries.
+//!
+//! A *durable* start is one that has been persisted. A *virtual* event is one that the worker receives although it is
+//! not in the stored history yet.
 
 use alloc::vec;
 use alloc::vec::Vec;
@@ -47,8 +50,10 @@ fn build(
         transitions: run.head.transitions,
         task_queue: task.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
         stamp: run.head.workflow_task_stamp,
+        // Temporal's failover version, which this server does not use.
         version: 0,
         routed: None,
+        // Set only in a token that Temporal issued before a migration.
         imported_started_event_id: 0,
     };
     WorkflowTaskStarted {
@@ -57,6 +62,7 @@ fn build(
         previous_started_event_id: run.head.previous_started_event_id,
         started_event_id: started_event.event_id,
         attempt: task.attempt,
+        // A sticky worker already has the history up to the previous task's started event.
         first_event_id: if is_sticky {
             run.head.previous_started_event_id + 1
         } else {

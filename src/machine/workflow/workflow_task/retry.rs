@@ -15,7 +15,8 @@ use crate::Step;
 use crate::entity::Run;
 use crate::entity::draft::Draft;
 
-/// An attempt keeps this much time from its start, because a worker with the fix may be running it.
+/// A started attempt keeps this much time from its start, or its usual timeout if that is shorter, because a worker
+/// with fixed code may be running it.
 const GRACE: i64 = 10 * SECOND;
 
 /// Handles `RetryWorkflowTask`. A run without a failing task is left unchanged.
@@ -41,7 +42,7 @@ pub(crate) fn retry_now(mut draft: Draft<'_>, input: &RetryWorkflowTask) -> Step
     draft.finish(answer(true))
 }
 
-/// Returns when the started attempt of a failing task times out, in the run's time.
+/// Returns when the started attempt of a failing task times out, on the run's own clock, which may have skipped time.
 pub(crate) fn next_attempt_time(run: &Run) -> Option<UnixNanos> {
     let task = failing_task(run)?;
     Some(timeout_start(run, task)?.saturating_add(duration_nanos(task.start_to_close_timeout.as_ref())))

@@ -1,5 +1,8 @@
 //! Starts a workflow task for a poll.
 //!
+//! A *durable* start is one that is persisted. A *virtual* event is one that the worker receives although it is not in
+//! the stored history yet.
+//!
 //! # Contract
 //! A start that changes nothing else is soft: it writes no rows. A retried claim for the same poll gets the same
 //! response. Any other claim for a started task is rejected, and the broker drops the task. A claim by the wrong
@@ -79,7 +82,8 @@ pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -
             None
         };
         if !from_sticky && let Some(original) = &mut original {
-            // A speculative task can move to the normal queue while its run stays sticky. That worker has no history.
+            // A speculative task can move to the normal queue while its run stays sticky. A worker from the normal
+            // queue has no cached history, so send all of it.
             original.first_event_id = 1;
         }
         return respond_to_retry(draft, &input.run_id, original);
@@ -95,6 +99,7 @@ pub(crate) fn start_workflow_task(draft: Draft<'_>, input: &StartWorkflowTask) -
     if !routing::may_start_workflow_task(&draft, run, &poll.worker_version) {
         return reject_misrouted(draft, &input.run_id, &task);
     }
+    // A retried task has not written its scheduled event, so a later event may have taken that event's id.
     let ids_moved = task.attempt > 1 && task.scheduled_event_id != run.head.next_event_id;
     if moves_to_normal_queue || ids_moved {
         return start_durably(draft, input, poll, &task, ids_moved);
@@ -124,7 +129,8 @@ fn claimed_task<'a>(draft: &'a Draft<'_>, input: &StartWorkflowTask) -> Result<&
     Ok(task)
 }
 
-/// Rejects a claim by the wrong version, and moves the task if it waits where the right version cannot get it.
+/// Rejects a claim by the wrong deployment version. If the task is on a sticky queue, where the right version cannot
+/// get it, also moves it to the normal queue.
 fn reject_misrouted(mut draft: Draft<'_>, run_id: &str, task: &record::WorkflowTask) -> Step {
     if !super::response::is_sticky(task) {
         return draft.reject(routing::misrouted());
@@ -253,6 +259,7 @@ fn started_event(ctx: &StepContext<'_>, run: &Run, worker: Worker<'_>, routed: O
     if run.head.next_event_id >= ctx.limits.history_events_suggest {
         reasons.push(SuggestContinueAsNewReason::TooManyHistoryEvents.into());
     }
+    // `updates_suggest` is in thousandths. The threshold is 0 if updates are unlimited.
     let threshold = (ctx.limits.updates_max * ctx.limits.updates_suggest as usize).div_ceil(1_000);
     if threshold > 0 && run.update_count() >= threshold {
         reasons.push(SuggestContinueAsNewReason::TooManyUpdates.into());

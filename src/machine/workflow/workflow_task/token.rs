@@ -8,7 +8,8 @@ use bristlecone_proto::time::nanos;
 use crate::entity::draft::Draft;
 use crate::entity::{Run, SoftStart};
 
-/// Accepts the token and makes the start that it describes durable.
+/// Accepts the token and makes the start that it describes durable. The start is set as the run's soft start if
+/// necessary, and [`Draft::begin_transition`] then persists it.
 ///
 /// # Errors
 /// Fails with `NOT_FOUND`, and changes nothing, if the run is missing or closed or the token is stale.
@@ -67,7 +68,9 @@ fn matches_durable_start(run: &Run, token: &WorkflowTaskToken) -> bool {
         return false;
     };
     if token.imported_started_event_id != 0 {
-        // Only retries share their event ids. A task that has events is attempt 1 here, whatever it was at the source.
+        // Temporal issued this token before a migration. Retries of a task write no events and so share their event
+        // ids, which is why the attempt must match too. But a task that has events is imported as attempt 1, whatever
+        // its attempt was in Temporal, and its event ids are enough to identify it.
         return task.is_imported
             && (task.scheduled_event_id, task.started_event_id)
                 == (token.scheduled_event_id, token.imported_started_event_id)
@@ -100,6 +103,7 @@ fn soft_start_of(run: &Run, token: &WorkflowTaskToken) -> Option<SoftStart> {
         request_id: attributes.request_id.clone(),
         identity: attributes.identity.clone(),
         at: event.event_time.as_ref().map_or(0, nanos),
+        // No deadline is needed, because this step persists the start.
         persist_by: 0,
         transitions: token.transitions,
         routed: token.routed.clone(),

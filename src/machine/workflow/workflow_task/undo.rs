@@ -15,7 +15,7 @@ use crate::workflow::event;
 
 /// Undoes a start whose poll has gone away. A soft start is discarded, and a retried attempt, which has no started
 /// event yet, is offered again. A start that is already in history cannot be undone, so its task fails instead of
-/// waiting for its timeout.
+/// waiting for its timeout. A retried attempt fails too if events have been buffered meanwhile.
 pub(crate) fn undo_workflow_task_start(mut draft: Draft<'_>, input: &UndoWorkflowTaskStart) -> Step {
     let run_id = &input.run_id;
     let Some(run) = draft.get(run_id) else {
@@ -29,6 +29,7 @@ pub(crate) fn undo_workflow_task_start(mut draft: Draft<'_>, input: &UndoWorkflo
         draft.soft_mut(run_id).soft_start = None;
         return draft.finish(reply::done());
     }
+    // The poll's node failed, possibly after it gave the task to the worker. So a persisted start is kept.
     if input.may_be_delivered {
         return draft.unchanged(reply::done());
     }

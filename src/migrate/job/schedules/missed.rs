@@ -1,5 +1,7 @@
 //! Works out which scheduled times a schedule has missed while a cutover kept it paused in Temporal. After a commit,
 //! this cluster runs those times. After a rollback, they are backfilled in Temporal.
+//!
+//! A cutover either commits or is rolled back. `schedules.rs` calls this module.
 
 use std::collections::BTreeSet;
 
@@ -14,9 +16,9 @@ use super::{jitter, state_of};
 use crate::job::Result;
 use crate::source::Source;
 
-/// How many of its latest actions a schedule shows.
+/// How many of its latest actions a schedule's description shows.
 const RECENT_ACTIONS: usize = 10;
-/// How many times Temporal lists in one response.
+/// The most scheduled times in one response of `ListScheduleMatchingTimes`.
 const MATCHING_TIMES_MAX: usize = 1_000;
 
 /// Returns the start of the range of times that a paused schedule has missed, if it had run up to `processed`. The
@@ -28,7 +30,8 @@ pub(super) async fn first_missed(
     processed: UnixNanos,
 ) -> Result<UnixNanos> {
     let info = description.info.clone().unwrap_or_default();
-    // A triggered action has no scheduled time, and a backfill can run times in the future.
+    // A triggered action has no scheduled time, and a backfill can run times in the future. So only actions that were
+    // due when they started count as taken.
     let taken = info.recent_actions.iter().filter_map(|action| {
         let due = nanos(action.schedule_time.as_ref()?);
         let started = nanos(action.actual_time.as_ref()?);
@@ -39,7 +42,8 @@ pub(super) async fn first_missed(
         .saturating_sub(jitter(description))
         .max(info.create_time.as_ref().map_or(0, nanos));
     let latest = taken.last().map_or(processed, |last| processed.max(*last));
-    // An earlier rollback backfilled its times without their jitter, so the listing below does not include them.
+    // An earlier rollback backfilled its times without their jitter, so the listing below does not include them. Start
+    // the search after the last of those times.
     let mut first = earliest.max(
         taken
             .range(..=processed)
@@ -78,8 +82,9 @@ pub(super) fn last_missed(description: &DescribeScheduleResponse, first: UnixNan
         Some(next) if since.len() < RECENT_ACTIONS => next - NANOS_PER_MS,
         Some(_) | None => resumed,
     };
-    // An action that waits, as for Temporal's rate limit, is neither recent nor in the future. But the schedule takes
-    // all times after the update that resumed it.
+    // An action that is waiting, for example for Temporal's rate limit, is listed neither as recent nor as future, so
+    // `last` may be too late. But the schedule runs all times after the update that resumed it, so the missed range
+    // ends at that update at the latest.
     let updated = info
         .update_time
         .as_ref()
@@ -88,13 +93,14 @@ pub(super) fn last_missed(description: &DescribeScheduleResponse, first: UnixNan
     updated.map_or(last, |updated| updated.min(last))
 }
 
-/// Returns whether a time can come from a spec. Without jitter those are whole seconds, unlike the times of triggers.
+/// Returns whether a time can come from a schedule's spec. Without jitter, scheduled times are whole seconds, unlike
+/// the times of triggers.
 pub(super) fn is_of_spec(time: UnixNanos) -> bool {
     time % (1_000 * NANOS_PER_MS) == 0
 }
 
-/// Returns how many runs a backfill of a range may start within the schedule's remaining actions, and where it must end
-/// for that.
+/// Returns how many runs a backfill of a range may start within the schedule's remaining actions, and the time at which
+/// the backfill must end to start no more than that.
 pub(super) async fn limit_backfill(
     source: &Source,
     schedule_id: &str,
@@ -113,7 +119,8 @@ pub(super) async fn limit_backfill(
         return Ok((0, first - NANOS_PER_MS));
     }
     let times = matching_times(source, schedule_id, first - NANOS_PER_MS, last).await?;
-    // The jitter may come back before the backfill ends, and then delays a time until just before the next.
+    // The jitter may be restored before the backfill ends, and can then delay a time until just before the next
+    // scheduled time. So the range ends just before the first time that must not run.
     Ok((
         count.min(times.len()),
         times.get(count).map_or(last, |next| next - NANOS_PER_MS),

@@ -19,11 +19,13 @@ use super::read::DueCall;
 use super::scheduler::Epoch;
 use super::{callback, nexus};
 
-/// How long an outcome is offered to an overloaded shard, before the attempt is abandoned and retried later.
+/// How long the task keeps sending an outcome to an overloaded shard, before the attempt is abandoned and retried
+/// later.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const REPORT_RETRY: RetryPolicy = RetryPolicy::constant("outbound_report", Duration::from_millis(100));
 
-/// Attempts a call. Returns whether its row is gone, because the outcome was applied or the call was obsolete.
+/// Attempts a call. Returns whether the stored row that made the call due is gone, because the outcome was applied or
+/// the call was obsolete.
 pub(super) async fn make(
     epoch: &Epoch,
     destination: &Destination,
@@ -84,7 +86,7 @@ pub(super) async fn make(
     reported.is_ok()
 }
 
-/// Tells the circuit breaker of an outcome.
+/// Records an outcome in the destination's circuit breaker, and logs if that opens or closes the breaker.
 fn record(call: &Call<'_>, destination: &Destination, permit: &mut Permit, is_destination_down: bool) {
     let ctx = &call.services.ctx;
     let namespace = &call.entity.namespace;
@@ -109,9 +111,9 @@ fn record(call: &Call<'_>, destination: &Destination, permit: &mut Permit, is_de
     }
 }
 
-/// Sends an outcome to the entity. Sending it twice is harmless, because it names the attempt.
+/// Sends an outcome to the entity. Sending it twice is harmless, because the outcome includes the attempt's number.
 async fn report(epoch: &Epoch, call: &Call<'_>, outcome: input::Kind) -> Result<(), String> {
-    // Without a name, the input is accepted even if the namespace has been renamed meanwhile.
+    // Omit the namespace's name, so that the input is accepted even if the namespace has been renamed meanwhile.
     let entity = EntityId {
         namespace: String::new(),
         ..call.entity.clone()

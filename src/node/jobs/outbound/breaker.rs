@@ -1,4 +1,5 @@
-//! The circuit breaker of one destination, with the rules of Temporal's (`common/circuitbreaker`).
+//! The circuit breaker of one destination of callbacks or Nexus requests. It has the same rules as Temporal's breaker
+//! (`common/circuitbreaker`). `limiter.rs` keeps the breakers, and consults one before each call.
 //!
 //! # Contract
 //! | State | Allows | Changes to |
@@ -20,6 +21,7 @@ const FAILURES_TO_OPEN: u32 = 6;
 #[derive(Debug, Default)]
 pub(super) struct Breaker {
     state: State,
+    /// Increases whenever the breaker opens, becomes half-open or closes.
     generation: u64,
 }
 
@@ -42,7 +44,7 @@ enum State {
     },
 }
 
-/// The state in which a call was allowed.
+/// The breaker's generation at the time when it allowed a call.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ticket(u64);
 
@@ -50,7 +52,7 @@ pub(super) struct Ticket(u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Blocked {
     Until(Instant),
-    /// The trial calls have no outcome yet.
+    /// The breaker is half-open, and is waiting for the outcomes of its trial calls.
     ByTrials,
 }
 
@@ -77,7 +79,7 @@ impl Breaker {
         Ok(Ticket(self.generation))
     }
 
-    /// Returns the ticket of a call that has no outcome.
+    /// Gives back the ticket of a call that ended without an outcome, so that another trial call can take its place.
     pub fn cancel(&mut self, ticket: Ticket) {
         if let State::HalfOpen { allowed, .. } = &mut self.state
             && ticket.0 == self.generation
@@ -123,7 +125,7 @@ impl Breaker {
         None
     }
 
-    /// Returns whether the breaker is as good as a new one.
+    /// Returns whether the breaker is closed and counts no failures, so that a new breaker would behave the same.
     pub fn is_healthy(&self) -> bool {
         self.state == State::Healthy
     }

@@ -2,9 +2,10 @@
 //!
 //! # Contract
 //! Each kind provides `async fn attempt(call: &mut Call<'_>) -> Result<Attempted, Skipped>`. It loads its request with
-//! [`Call::read`], performs it within a timeout, and returns the input that records the outcome. The job applies the
-//! concurrency limits and the circuit breaker before, and sends the input afterwards. The input must either finish the
-//! call or reschedule it, or else the attempt is repeated. The future is dropped when the node stops leading the shard.
+//! [`Call::read`], performs it within a timeout, and returns the input that records the outcome. The scheduler has
+//! already applied the concurrency limits and the circuit breaker, and `attempt.rs` sends the input to the entity. The
+//! input must either finish the call or reschedule it, or else the attempt is repeated. The future is dropped when the
+//! node stops leading the shard.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +24,10 @@ use tokio::time::sleep;
 
 use super::http::HttpClient;
 
-/// How often a charge that is waiting for memory checks whether it fits.
+/// How often an attempt that is waiting for memory tries again to reserve it.
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// One attempt is charged at most the account's capacity divided by this, so that the largest request fits.
+/// One attempt is charged at most the memory budget for outbound calls divided by this, so that even the largest
+/// request can be made.
 const CHARGE_DIVISOR: usize = 4;
 
 /// The components that attempts use.
@@ -52,9 +54,9 @@ pub struct Call<'a> {
     pub entity: EntityId,
     /// The entity's slot.
     pub slot: Slot,
-    /// The call's row.
+    /// The key of the stored row that says when the call is due.
     pub key: CallKey,
-    /// The memory of the request.
+    /// The request's reservation in the memory budget.
     pub(super) memory: Option<Charge>,
 }
 
@@ -79,9 +81,9 @@ pub enum Skipped {
 }
 
 impl Call<'_> {
-    /// Loads the call's request on a blocking thread, from a view of the store in which the call is due. `load` returns
-    /// the request with the bytes that the attempt will hold in memory, or `None` if its rows are missing. It is called
-    /// again if the attempt had to wait for that memory.
+    /// Loads the call's request on a blocking thread, from a snapshot of the store in which the call is due. `load`
+    /// returns the request with the bytes that the attempt will hold in memory, or `None` if its rows are missing.
+    /// `load` is called again if the attempt had to wait for that memory.
     ///
     /// # Errors
     /// The call is no longer due, its entity is quarantined, or its rows cannot be read.
@@ -94,6 +96,7 @@ impl Call<'_> {
         if self.try_reserve(bytes) {
             return Ok(request);
         }
+        // Free the request while waiting, because its memory is not reserved.
         drop(request);
         while !self.try_reserve(bytes) {
             sleep(MEMORY_CHECK_INTERVAL).await;
@@ -129,8 +132,8 @@ impl Call<'_> {
         })
     }
 
-    /// Charges the memory to the destination, which gets only a share of the account. One that hangs therefore leaves
-    /// room for the others.
+    /// Charges the memory to the destination, which gets only a share of the budget for outbound calls. A destination
+    /// that hangs therefore leaves room for the others. Returns whether the memory was available.
     fn try_reserve(&mut self, bytes: usize) -> bool {
         let account = &self.services.ctx.memory.outbound;
         let tenant = Tenant::of(&format!("{}/{}", self.entity.namespace_id, self.key.destination));

@@ -1,4 +1,4 @@
-//! Makes one attempt to deliver a completion callback.
+//! Makes one attempt to deliver a completion callback, for `attempt.rs`.
 //!
 //! # Contract
 //! | Callback | Delivered as |
@@ -8,7 +8,7 @@
 //! | a Nexus handler | a Nexus task for a worker of the same namespace |
 //!
 //! An attempt is retried unless the receiver rejects it with an error that Nexus does not retry, or the request cannot
-//! be built. Retries end only when the run is gone and the callback has expired.
+//! be built. Otherwise, retries end only when the run has been deleted and the callback has also expired.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,11 +35,12 @@ use tokio::time::Instant;
 use super::call::{Attempted, Call, Skipped};
 use super::http::{HttpError, UrlSource};
 
-/// The part of a response's body that is read. It matters only if it describes an error.
+/// The most bytes of a response's body that are read. The body matters only if it describes an error.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// The longest error message that is stored. The receiver chooses its text.
 const MESSAGE_CHARS_MAX: usize = 1_000;
-/// A request is in memory as rows, and in up to two encodings.
+/// The multiple of a callback's stored size that an attempt reserves. The request is in memory as rows, and in up to
+/// two encodings.
 const COPIES: usize = 3;
 
 /// A due callback with its result.
@@ -140,7 +141,7 @@ async fn deliver(
         operation_token: String::new(),
         start_time: result.start_time,
         close_time: result.close_time,
-        // No event records a rejection.
+        // No history event records a rejected update, so there is nothing to link to.
         links: if result.rejected {
             Vec::new()
         } else {
@@ -195,7 +196,8 @@ async fn complete_operation(
     completion: Completion,
     timeout: Duration,
 ) -> Result<(), Failed> {
-    // All operations share this destination, so the trouble of one shard must not open its breaker.
+    // All operations share this destination, so the failures of one shard must not open the destination's circuit
+    // breaker.
     let failed = |error: HandlerError| Failed {
         is_destination_down: false,
         ..Failed::by_handler(&error)
@@ -203,7 +205,7 @@ async fn complete_operation(
     let token = header
         .get(header::CALLBACK_TOKEN)
         .and_then(|text| nexus::token::open(&call.services.tokens, text).ok());
-    // Any reader of the handler's history can copy the token.
+    // Any reader of the handler's history can copy the token, so accept it only from the handler's namespace.
     let token = token.filter(|token| {
         token
             .handler_namespace_id

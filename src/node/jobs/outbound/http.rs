@@ -1,10 +1,11 @@
 //! The HTTP client for callbacks and external Nexus endpoints.
 //!
 //! # Contract
-//! URLs come from users, so a request must not become a way into the node's own network. [`HttpClient`] checks a URL
-//! against the allow-list and derives an [`AddressPolicy`] for it. The [`HttpTransport`] applies that policy to the
-//! addresses that it connects to, after resolving the name, so a later change in DNS cannot evade it. It follows no
-//! redirects and uses no proxy, because either would connect to an address that was not checked.
+//! URLs come from users, so a request must not become a way into the node's own network. [`HttpClient`] checks the URL
+//! of a callback against the allow-list. For every URL, it derives an [`AddressPolicy`]. The [`HttpTransport`] applies
+//! that policy to the addresses that it connects to, after resolving the name, so a later change in DNS cannot evade
+//! the policy. The transport follows no redirects and uses no proxy, because either would connect to an address that
+//! was not checked.
 
 mod policy;
 mod system;
@@ -77,8 +78,8 @@ pub struct Exchange {
     pub ca_file: Option<PathBuf>,
     /// The limit on the response's body.
     pub response_bytes_max: usize,
-    /// The body of a success is not read, so one that never ends cannot cause a retry. That of an error is cut off at
-    /// the limit.
+    /// If set, the body of a successful response is not read, so an endless body cannot cause a retry. The body of an
+    /// error response is cut off at the limit.
     pub needs_only_errors: bool,
 }
 
@@ -184,7 +185,8 @@ impl HttpClient {
             .unwrap_or(Err(HttpError::Timeout))
     }
 
-    /// Returns whether any node uses the URL's port for its API or for other nodes, and the addresses of those that do.
+    /// Returns whether any node uses the URL's port for its API or for other nodes, and the IP addresses of the members
+    /// that use it. Fails if the URL's host and port are a member's advertised address.
     fn cluster_use_of(&self, url: &Url) -> Result<(bool, Vec<IpAddr>), HttpError> {
         let port = url.port_or_known_default().unwrap_or(0);
         let view = self.meta.borrow().clone();

@@ -1,9 +1,11 @@
-//! Limits the calls that a node has in flight, and holds the circuit breakers. All shards share one limiter.
+//! Limits the outbound calls (callbacks and Nexus requests) that a node has in flight, and holds the circuit breakers.
+//! The schedulers of all shards share one limiter.
 //!
 //! # Contract
 //! Each attempt needs a permit. Destinations and namespaces have configured limits. In addition, a destination gets
-//! another permit only while it holds fewer than its namespace has free, and a namespace only while it holds fewer than
-//! the node has free. So a destination that hangs can take at most about half of the free permits.
+//! another permit only while it holds fewer permits than its namespace can still take. A namespace gets another permit
+//! only while it holds fewer permits than are free on the node. So a destination that hangs can take at most about half
+//! of the free permits.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +20,8 @@ use tokio::time::Instant;
 
 use super::breaker::{Blocked, Breaker, Change, Ticket};
 
-/// Above this many destinations, the breakers and rates of those without calls in flight are forgotten.
+/// Above this many destinations, the limiter forgets the breakers and rates of the destinations without calls in
+/// flight.
 const DESTINATIONS_MAX: usize = 16_384;
 /// A destination that was idle may make a burst of as many calls as its rate allows in this time.
 const BURST: Duration = Duration::from_secs(1);
@@ -41,7 +44,7 @@ pub(super) struct Permit {
     destination: Destination,
     /// `None` if the attempt bypasses the breaker, or its outcome has been recorded.
     ticket: Option<Ticket>,
-    /// The part of the rate that the permit gives back if it is not used.
+    /// How far this permit advanced `Usage::paid_at`. If the permit is dropped without an outcome, that is undone.
     spacing: Duration,
 }
 
@@ -66,7 +69,8 @@ struct State {
 struct Usage {
     in_flight: usize,
     breaker: Breaker,
-    /// When the rate will have paid for all calls so far.
+    /// The time at which all calls so far would have been made if they were spaced evenly at the rate limit. It may run
+    /// ahead of the present by about [`BURST`], and further calls then have to wait.
     paid_at: Option<Instant>,
 }
 
@@ -86,7 +90,7 @@ impl Limiter {
         self.released.subscribe()
     }
 
-    /// Takes from one to `count` permits.
+    /// Takes as many permits as are available, up to `count`. Fails if none is available.
     pub fn acquire(
         self: &Arc<Self>,
         destination: &Destination,
@@ -198,7 +202,7 @@ impl Drop for Permit {
     }
 }
 
-/// Returns the time between calls at a rate, which is zero for no limit.
+/// Returns the time between calls at a rate. A rate of 0 or less means no limit, and gives zero.
 fn spacing(per_second: f64) -> Duration {
     if per_second <= 0.0 {
         return Duration::ZERO;

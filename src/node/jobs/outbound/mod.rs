@@ -3,8 +3,8 @@
 //! # Contract
 //! Each pending call is stored as a *call row*. The shard's actor reports a new row right after its batch is applied
 //! ([`bristlecone_engine::shard::DueCalls`]), so nothing polls the store. Each epoch of a shard's leader has one
-//! *scheduler*. It gives the destinations turns, and in each turn starts as many due calls as the node's limiter
-//! allows. The scheduler waits only for the disk, so a slow destination delays no other.
+//! *scheduler*. The scheduler serves the destinations in turn, and each time starts as many due calls as the node's
+//! limiter allows. The scheduler waits only for the disk, so a slow destination does not delay other destinations.
 //!
 //! | Step of an attempt | If the leader fails after it |
 //! | --- | --- |

@@ -1,8 +1,9 @@
-//! Makes one attempt of a Nexus operation's start call or cancel call.
+//! Makes one attempt of a Nexus operation's start call or cancel call, for `attempt.rs`.
 //!
 //! # Contract
 //! The endpoint is resolved for each attempt, so a change of its target takes effect with the next retry. A worker
-//! target gets a Nexus task, an external target gets an HTTP request, and the server handles the system endpoint.
+//! target gets a Nexus task, an external target gets an HTTP request, and the server itself handles Temporal's built-in
+//! endpoint, the *system endpoint*.
 //!
 //! | Result of the attempt | Retried | Counts towards the circuit breaker |
 //! |---|---|---|
@@ -49,9 +50,10 @@ struct Attempt<'a> {
     call: &'a Call<'a>,
     loaded: Loaded,
     limits: &'a Limits,
-    /// When the attempt began, in the run's virtual time.
+    /// When the attempt began, in the run's virtual time, which includes the time that the run has skipped.
     now: UnixNanos,
-    /// The rest of the grace period after a hold, in nanoseconds, or 0. The operation does not time out within it.
+    /// Timeouts are postponed for a grace period after a hold ends. This is the rest of that period in nanoseconds, or
+    /// 0 outside it.
     grace_left: i64,
 }
 
@@ -126,6 +128,7 @@ impl Attempt<'_> {
     /// Returns the endpoint's target, or why the operation certainly cannot use it.
     async fn target(&self) -> Result<Result<Target, HandlerError>, Skipped> {
         let metadata = &self.call.services.ctx.metadata;
+        // A failed lookup fails the operation, so after a failure, look again in metadata that is known to be current.
         if let Ok(target) = self.find_target(&metadata.view()) {
             return Ok(Ok(target));
         }
@@ -145,7 +148,8 @@ impl Attempt<'_> {
         let endpoint = by_id
             .or_else(|| endpoints::find(view, &operation.endpoint))
             .ok_or_else(unknown)?;
-        // An operation that has started can still be cancelled. An imported history only claims that it has.
+        // An operation that has started can be cancelled even if its namespace may no longer call the endpoint. That
+        // does not apply to an imported history, which could falsely claim that the operation has started.
         let was_allowed = self.call.key.kind == CallKind::NexusCancel && !self.loaded.is_imported;
         if !was_allowed && !endpoints::allows(view, &endpoint.id, &caller.namespace_id) {
             let message = format!(
@@ -233,7 +237,7 @@ impl Attempt<'_> {
         // A stored endpoint names its target namespace by id.
         let namespace = services.ctx.metadata.view().namespace_by_id(&worker.namespace).cloned();
         let Some(namespace) = namespace.filter(|entry| !entry.is_deleted()) else {
-            // The namespace may be undeleted, or the endpoint may get another target.
+            // The namespace may be undeleted, or the endpoint may get another target, so the call is retried.
             let error = HandlerError::with_retry(ErrorType::NotFound, "invalid endpoint target", Some(true));
             return Report::of_handler(error);
         };

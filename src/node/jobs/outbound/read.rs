@@ -1,6 +1,8 @@
-//! Reads the stored rows of pending outbound calls, for the scheduler. Every function blocks on the disk.
+//! Reads the stored rows of pending outbound calls (callbacks and Nexus requests), for the scheduler. Every function
+//! blocks on the disk.
 //!
-//! A *floor* is a lower bound on the due times of one destination's calls in one slot. Scans begin there.
+//! A *floor* is a lower bound on the due times of one destination's calls in one slot. Scans begin at the floor. In a
+//! destination's *turn*, the scheduler starts some of the calls to that destination.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -14,7 +16,7 @@ use bristlecone_storage::state::{Direction, Error, KeyRange, StateStore};
 /// Destinations, each with the earliest due time of its rows in one slot.
 type Found = Vec<(Destination, UnixNanos)>;
 
-/// A call row.
+/// The stored row of a pending call.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DueCall {
     pub slot: Slot,
@@ -26,7 +28,7 @@ pub(super) struct DueCall {
 /// The calls that one turn of a destination may start.
 #[derive(Debug)]
 pub(super) struct Wanted {
-    /// The latest due time.
+    /// Calls that are due after this time are left for a later turn.
     pub horizon: UnixNanos,
     pub count: usize,
     /// The calls that are being attempted already.
@@ -63,8 +65,8 @@ pub(super) fn due_calls(
     Ok((calls, rest))
 }
 
-/// Finds up to `limit` destinations in `range`, which is in one slot. Seeks past all but the first row of each.
-/// Also returns the rest of the range, unless it is empty.
+/// Finds up to `limit` destinations in `range`, which is in one slot. Reads only the first row of each destination.
+/// Also returns the rest of the range, or `None` if the scan has reached its end.
 pub(super) fn destinations(
     store: &dyn StateStore,
     mut range: KeyRange,

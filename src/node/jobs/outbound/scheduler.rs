@@ -1,8 +1,11 @@
-//! Starts the outbound calls of one shard when they are due. It runs until the epoch of the shard's leader ends.
+//! Starts the outbound calls of one shard (callbacks and Nexus requests) when they are due. It runs until the epoch of
+//! the shard's leader ends.
 //!
 //! Destinations take turns. A turn gets permits from the node's limiter, reads that many due calls, and starts a task
 //! for each (`attempt.rs`). A second loop searches the store for calls that are not tracked in memory, such as
-//! postponed ones and those from before this epoch.
+//! postponed calls and calls from before this epoch.
+//!
+//! In memory, a destination has only its *floors*: for each slot, a lower bound on the due times of its stored calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +28,7 @@ use super::read::{self, DueCall, Wanted};
 const TURN_CALLS: usize = 16;
 /// The most destinations that one read of a search finds, so that it does not hold a thread for long.
 const SEARCH_DESTINATIONS: usize = 256;
-/// Pause before rows are read again that could not be read or attempted.
+/// Pause before another try at calls that could not be read or attempted.
 const RETRY: RetryPolicy = RetryPolicy::constant("outbound_schedule", Duration::from_secs(10));
 
 /// Everything that the scheduler and the attempts of one epoch share.
@@ -88,7 +91,8 @@ async fn schedule(epoch: Arc<Epoch>) {
             (destination, floors) = calls.next_turn() => scheduler.take_turn(destination, floors).await,
             _ = releases.changed(), if !scheduler.waiting.is_empty() => scheduler.resume_waiting(),
         }
-        // Other destinations may always have a turn, and must not starve the ones that wait.
+        // If some destination is always due a turn, the biased `select!` never reaches its last branch. So check for
+        // released permits here too, or the waiting destinations would starve.
         if !scheduler.waiting.is_empty() && releases.has_changed().unwrap_or(false) {
             releases.mark_unchanged();
             scheduler.resume_waiting();
@@ -115,7 +119,8 @@ async fn search_slot(epoch: &Epoch, slot: Slot) -> Result<(), Error> {
             .read(move |store| read::destinations(store, range, SEARCH_DESTINATIONS))
             .await?;
         for (destination, due) in found {
-            // A blocked destination must not take the place of one that can be called.
+            // Defer a destination whose circuit breaker is open, so that it does not take the place of a destination
+            // that can be called.
             match epoch.services.ctx.open_circuits.open_until(&destination) {
                 Some(until) => epoch
                     .calls
@@ -133,7 +138,8 @@ impl Scheduler {
         let epoch = Arc::clone(&self.epoch);
         let ctx = &epoch.services.ctx;
         let now = epoch.calls.now();
-        // If the namespace is unknown, this node's metadata may be behind. Otherwise it has been purged, with its rows.
+        // Postpone the calls of a namespace that is held, deleted or unknown. An unknown namespace is either missing
+        // from this node's stale metadata, or has been purged together with its rows.
         let namespace = ctx
             .meta
             .borrow()
@@ -155,7 +161,7 @@ impl Scheduler {
             Ok(permits) => permits,
             Err(Denied::Until(time)) => return epoch.calls.put_back(&destination, floors, epoch.time_at(time)),
             Err(Denied::Full) => {
-                // The pause lets a limit that was raised take effect.
+                // Try again after a pause even if no permit is released, so that a raised limit takes effect.
                 epoch
                     .calls
                     .put_back(&destination, floors, epoch.time_after(RETRY.longest_pause_after(1)));
@@ -242,7 +248,8 @@ impl Epoch {
         });
     }
 
-    /// Leaves rows to a later search, so that the calls behind them proceed.
+    /// Schedules a later search of the slots in `floors`, which finds their calls again. Other calls proceed in the
+    /// meantime.
     fn postpone(&self, floors: &Floors) {
         for (_, slot) in floors.oldest_first() {
             self.calls.search_at(slot, self.time_after(RETRY.pause_after(1)));

@@ -1,6 +1,8 @@
-//! The state of a node that is in no cluster, and its responses to other such nodes.
+//! The state of a node that is not in a cluster yet, and its responses to other nodes that are looking for a cluster.
 //!
-//! Discovery updates this state, and `joins.rs` responds from it. `discovery.rs` explains candidates and promises.
+//! Discovery updates this state, and `joins.rs` responds from it. A *candidate* is a node that wants to create a
+//! cluster, and a *promise* is its agreement to create one with an exact set of candidates. `discovery.rs` has the
+//! rules.
 //!
 //! # Contract
 //! - A promise is durable before it is acknowledged, and includes all nodes of the previous promise. Any of those nodes
@@ -43,7 +45,7 @@ struct State {
     promise: Promise,
     /// The number of promises that this process has made.
     promises: u64,
-    /// See `Unjoined::reached`.
+    /// The sorted keys of the candidates to which this node's seeds lead. Empty until all seeds have responded.
     reached: Vec<String>,
     is_committed: bool,
 }
@@ -52,7 +54,7 @@ impl Applicant {
     /// Reads the node's last promise.
     ///
     /// # Errors
-    /// It is unreadable.
+    /// The promise file is unreadable.
     pub fn new(node: Newcomer<'_>, key: String, restored: Option<&RestoredData>) -> anyhow::Result<Self> {
         let dir = node.env.data_dir(node.config)?;
         let settings = match node.config.role {
@@ -70,7 +72,8 @@ impl Applicant {
         };
         let candidate = restored_start::candidate(key, node.me, restored);
         let restored_shards = restored.map(restored_start::shards).unwrap_or_default();
-        // A promotion changes its first members only once the earlier ones can have no quorum.
+        // A standby ignores its earlier promise. That is safe, because a promotion chooses other first members only
+        // once the earlier first members cannot form a quorum.
         let promise = if node.config.standby_of.is_some() {
             Promise::default()
         } else {

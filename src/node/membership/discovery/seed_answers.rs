@@ -1,5 +1,7 @@
 //! Decides from the seeds' responses in one round of discovery whether a cluster may be created, and by which node. It
-//! does no I/O. `discovery.rs` lists the rules.
+//! does no I/O. `discovery.rs` calls it, and lists the rules.
+//!
+//! A *candidate* is a node that wants to create a cluster, and its *key* is a random id of its data directory.
 
 use std::fmt;
 
@@ -23,7 +25,7 @@ pub(super) enum Answer {
 impl fmt::Display for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unjoined(_) => f.write_str("it is in no cluster either"),
+            Self::Unjoined(_) => f.write_str("it is not in a cluster either"),
             Self::Silent(reason) | Self::Other(reason) => f.write_str(reason),
         }
     }
@@ -161,7 +163,7 @@ impl SeedAnswers {
     }
 
     /// Returns the entries that count. A name often has both IPv4 and IPv6 addresses while the nodes listen on only one
-    /// kind, so a family that is entirely silent is ignored if the other one responds.
+    /// kind, so if a seed responds only in one address family, its addresses in the other family are ignored.
     fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.0.iter().filter(|entry| {
             let responsive = || {

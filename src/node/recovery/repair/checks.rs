@@ -1,9 +1,13 @@
 //! The background checks that find damage while other replicas are still intact: the scrubber, which verifies this
 //! node's checksums, and the comparison of replicas.
 //!
+//! Startup calls [`spawn_checks`]. Rows are *disputed* if a comparison found that the replicas differ, but could not
+//! tell which replica is wrong.
+//!
 //! # Contract
-//! Each check covers all rows once per interval. A group's leader compares one slot at a time, and the wall clock says
-//! which one is due. So no progress needs to be stored, and a pass continues across restarts and changes of leader.
+//! Each check covers all rows once per interval. A group's leader compares one slot at a time, and the wall clock
+//! determines which slot is due. So no progress needs to be stored, and a pass continues across restarts and changes of
+//! leader.
 
 use std::convert::Infallible;
 use std::ops::Range;
@@ -51,7 +55,8 @@ async fn scrub(ctx: Arc<ReconcilerContext>) {
     scrub_periodically(&shards.store, &shards.tasks, &shards.dynamic, Arc::new(applied), report).await;
 }
 
-/// Verifies the checksums of all rows: immediately, and then once per interval. It slows down while `progress` changes.
+/// Verifies the checksums of all rows: immediately, and then once per interval. The scrub slows down while `progress`
+/// changes.
 pub(crate) async fn scrub_periodically(
     store: &Arc<dyn StateStore>,
     tasks: &Tasks,
@@ -120,10 +125,11 @@ async fn monitor(ctx: Arc<ReconcilerContext>, env: Env) {
         }
         for (group_id, range) in repair.disputes() {
             let report = compare(&ctx, group_id, range.clone()).await;
-            // The comparison has left out the rows that an earlier split moved to another shard.
+            // The comparison has left out the rows that an earlier split moved to another shard, so give their dispute
+            // to that shard before settling this one.
             ctx.control.reassign_disputes();
             if report.is_some_and(|report| !report.is_disputed && report.skipped.is_empty()) {
-                tracing::info!(group = group_id, "the replicas are no longer in dispute");
+                tracing::info!(group = group_id, "the replicas no longer differ");
                 repair.settle_dispute(group_id, &range);
             }
         }

@@ -1,4 +1,8 @@
-//! Self-repair: a node whose state store is corrupt, or differs from the other replicas, builds a new one.
+//! Self-repair: a node whose state store is corrupt, or differs from the other replicas, builds a new store. Startup
+//! and `Node::ending` call these functions.
+//!
+//! A replica has *diverged* if its rows differ from those of the other replicas. It has *forked* if it has applied
+//! entries that are not in its leader's log. The *scrub* verifies the checksums of all rows.
 //!
 //! # Contract
 //! The node keeps its id, its log and its votes. It records the damage in the `repair` file, stops immediately, and
@@ -61,7 +65,8 @@ const REASON_CHARS_MAX: usize = 1_000;
 const ONLY_COPY_ADVICE: &str = "keep this directory, which has the only copy. Restore a backup, or save what is \
                                 readable with `bristlecone cluster recover` (see docs/operate/disaster-recovery.md)";
 
-/// The error with which a start ends when a repair needs another one. Release the node's resources, and start it again.
+/// The error with which a start ends when a repair needs another start. Release the node's resources, and start it
+/// again.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("the node must restart to repair its state store: {reason}")]
 pub struct Restart {
@@ -84,7 +89,8 @@ impl Repairable {
     }
 }
 
-/// Completes any swap of stores, and opens the node's store. If that must be repaired, returns its replacement.
+/// Completes any swap of stores, and opens the node's store. If the store must be repaired, opens and returns the
+/// replacement store instead.
 ///
 /// # Errors
 /// The store cannot be opened, and either is not corrupt or cannot be repaired.
@@ -124,7 +130,7 @@ fn open_replacement(dir: &DataDir, files: &dyn StoreFiles, record: &Repair) -> a
             Err(error) => tracing::warn!(%error, "cannot open the unfinished replacement store; starting over"),
         }
     }
-    // The record must not name a replacement that is partly deleted.
+    // Clear the flag first, so that after a crash the record does not name a replacement that is partly deleted.
     dir.write_repair(&Repair {
         has_replacement: false,
         ..record.clone()
@@ -256,7 +262,7 @@ fn has_owner(dir: &DataDir) -> anyhow::Result<bool> {
 fn finish_swap(dir: &DataDir, files: &dyn StoreFiles) -> anyhow::Result<()> {
     let mut record = dir.repair()?;
     if record != Repair::default() && !has_owner(dir)? {
-        // The record is left from another node that used this directory.
+        // The record is left from another node that used this directory, so discard it.
         return dir.write_repair(&Repair::default());
     }
     if record.phase() == Phase::Discarding {

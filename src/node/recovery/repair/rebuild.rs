@@ -3,10 +3,11 @@
 //!
 //! # Contract
 //! A group whose local rows pass their checksums and are not known to differ is copied from the old store. That needs
-//! no peer, and keeps the replicas independent: fetching it could duplicate a fault that is still undetected, and make
-//! it the majority. The other groups are fetched from any replica that is not known to be wrong. The node waits without
-//! a time limit for such a replica and for disk space, and reports what it is waiting for. It gives up, with its old
-//! store unchanged, only if no other replica exists or it has been repaired too often.
+//! no peer, and keeps the replicas independent: fetching the group could copy a fault that is still undetected, so that
+//! a majority of the replicas would have that fault. The other groups are fetched from any replica that is not known to
+//! be wrong. The node waits without a time limit for such a replica and for disk space, and reports what it is waiting
+//! for. It gives up, with its old store unchanged, only if no other replica exists or it has been repaired too often,
+//! or the other replicas have continued without a split that it has applied.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,6 +36,7 @@ use crate::{Env, NodeConfig};
 
 /// A node that has been repaired this often recently has a lasting fault, and stops instead.
 const RECENT_REPAIRS_MAX: usize = 3;
+/// A fetch appears in the node's status only once it has taken this long.
 const ANNOUNCE_FETCH_AFTER: Duration = Duration::from_millis(500);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The pauses between rounds of fetches grow, because a failed fetch may have cost its source a whole export.
@@ -44,13 +46,13 @@ const RETRY: RetryPolicy = RetryPolicy::exponential("repair_fetch", Duration::fr
 #[derive(Debug)]
 pub(crate) struct Repairer<'a> {
     pub config: &'a NodeConfig,
-    /// Its store is the replacement, which has the groups that earlier starts have completed.
+    /// The store in this environment is the replacement, which has the groups that earlier starts have completed.
     pub env: &'a Env,
     pub repairable: &'a Repairable,
     pub ports: &'a Ports,
     pub peers: &'a Peers,
     pub server: &'a PeerHandler,
-    /// Empty until the meta group has been restored.
+    /// The cluster's metadata. Empty until the meta group has been rebuilt.
     pub view: watch::Receiver<Arc<MetaView>>,
     pub node_id: u64,
 }
@@ -173,7 +175,7 @@ impl Repairer<'_> {
         }
     }
 
-    /// Copies what it can from the old store.
+    /// Copies each group that is intact from the old store. Does nothing if that store cannot be opened.
     async fn copy_sound_groups(&self, rebuild: &Rebuild) -> anyhow::Result<()> {
         self.report("opening the old store");
         let files = Arc::clone(&self.repairable.files);
@@ -270,8 +272,8 @@ impl Repairer<'_> {
         members
     }
 
-    /// Keeps telling the members that this node takes no work. It is connected, so they would otherwise choose it as a
-    /// broker or a leader.
+    /// Keeps telling the members that this node takes no work. The node is connected, so the members would otherwise
+    /// choose it as a broker or a leader.
     async fn announce_absence(&self) -> std::convert::Infallible {
         let clocks = Clocks::new(Arc::clone(&self.env.clock));
         loop {

@@ -1,9 +1,11 @@
 //! Throttles the scrubber while the node has other work, so that verifying a large store does not slow down requests.
 //!
+//! The *scrubber* (`checks.rs`) reads the whole state store to verify its checksums.
+//!
 //! # Contract
-//! The scrubber works in short slices. After a slice it pauses, unless no entry was applied since the previous one. So
-//! it takes a twentieth of one thread on a busy node, and runs at full speed on an idle one. A small store is verified
-//! before the first pause.
+//! The scrubber works in short time slices. After a slice, it pauses if the node has applied a Raft entry since the
+//! previous slice. So it takes a twentieth of one thread on a busy node, and runs at full speed on an idle one. A small
+//! store is verified before the first pause.
 
 use std::cell::Cell;
 use std::time::Duration;

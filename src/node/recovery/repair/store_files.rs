@@ -1,5 +1,7 @@
 //! The files of the state store, and of the replacement that a repair builds.
 //!
+//! A repair (`mod.rs`) and a standby use [`StoreFiles`] to swap a store for its replacement.
+//!
 //! # Contract
 //! The replacement is built in `state/replacement`, and its files are then moved into `state` one by one. `state`
 //! itself is never renamed, because it may be a mount point or a link. Files that the store did not create are left
@@ -33,7 +35,8 @@ pub trait StoreFiles: Debug + Send + Sync + 'static {
     /// The store is missing, corrupt or inaccessible.
     fn open_read_only(&self) -> state::Result<Arc<dyn StateStore>>;
 
-    /// Returns how many more bytes must be free for the replacement to become as large as the store.
+    /// Returns how many more bytes must be free for the replacement to become as large as the store, and still leave
+    /// the disk's minimum free space.
     ///
     /// # Errors
     /// An I/O error.
@@ -42,7 +45,7 @@ pub trait StoreFiles: Debug + Send + Sync + 'static {
     /// Opens the replacement, creating it if there is none.
     ///
     /// # Errors
-    /// It is corrupt or inaccessible.
+    /// The replacement is corrupt or inaccessible.
     fn open_replacement(&self) -> state::Result<Arc<dyn StateStore>>;
 
     /// Deletes the replacement, if there is one. It may still be open, but must not be used afterwards.

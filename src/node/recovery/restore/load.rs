@@ -1,11 +1,13 @@
 //! Copies the rows of Raft groups from a backup into a state store, and resumes an interrupted copy. Restores, standbys
 //! and the CLI's downloads all use [`Loader`].
 //!
+//! A backup has a base, in sorted *chunks*, and a log of later mutations, which are *replayed* on the base.
+//!
 //! # Contract
 //! The store itself records the progress, so the record and the rows cannot disagree after a crash. Chunks are loaded
-//! whole and in key order, so the group's last key tells which are done. Replayed mutations are not idempotent, and are
-//! written together with their log position, in the group's own rows. The node's first start deletes that progress
-//! record.
+//! whole and in key order, so the group's last key shows which chunks are done. Replayed mutations are not idempotent,
+//! and are written together with their log position, in the group's own rows. The node's first start deletes that
+//! progress record.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -42,7 +44,8 @@ pub struct Loader<'a> {
     pub tasks: &'a Tasks,
     /// An empty directory on the store's file system.
     pub staging: &'a Path,
-    /// Also gets the sizes of the objects that need not be read again.
+    /// Is called with the size of each object that is read, and of each object that an earlier load has made
+    /// unnecessary.
     pub progress: Progress,
 }
 
@@ -68,7 +71,9 @@ impl Loader<'_> {
                         self.load_chunks(group, &mut sorted).await?;
                         self.advance(
                             group,
-                            reader.position().context("the backup reader has failed")?,
+                            reader.position().context(
+                                "internal error: no log position after reading the backup; please report this",
+                            )?,
                             batches,
                         )
                         .await?;
@@ -87,7 +92,8 @@ impl Loader<'_> {
         })
     }
 
-    /// Loads several groups, and makes them durable. After a failure, that saves the progress.
+    /// Loads several groups, and makes them durable. The store is flushed after a failure too, which saves the
+    /// progress.
     pub(crate) async fn load_groups(&self, groups: &[&GroupPlan]) -> anyhow::Result<()> {
         let loads: Vec<_> = groups.iter().map(|group| self.load_group(group)).collect();
         let loaded = stream::iter(loads)
@@ -143,7 +149,8 @@ impl Loader<'_> {
             }),
             None => None,
         };
-        // Both points have the same groups, so another extent is from before a split.
+        // The interrupted load was for a point with the same groups. So if the stored extent (the group's id and slots)
+        // differs from the target's, it is from before a split.
         let is_earlier = |at: &GroupPosition| at.extent != target.extent || at.index < target.index;
         let mut reader = self.repository.read_group(group, Arc::clone(&self.progress));
         match (reached, last_row) {
@@ -165,7 +172,8 @@ impl Loader<'_> {
         self.with_store(move |store| Ok(store.load(&sorted, &file)?)).await
     }
 
-    /// Atomically writes replayed mutations and the position that they lead to, which may be in an ancestor's log.
+    /// Atomically writes replayed mutations and the position that they lead to, which may be in the log of a group from
+    /// which this group was split.
     async fn advance(&self, group: &GroupPlan, to: GroupPosition, mut batches: Vec<Batch>) -> anyhow::Result<()> {
         let applied = Some(LogId {
             index: to.index,

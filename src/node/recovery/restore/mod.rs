@@ -3,6 +3,8 @@
 //! `bristlecone backup restore` calls [`restore`]. A standby that is being promoted already has the rows, and calls
 //! `finish_in_place`.
 //!
+//! The *source* is the cluster that was backed up.
+//!
 //! # Contract
 //! The directory gets rows and a description of them, the `restored` file, but no identity and no Raft groups. The rows
 //! depend only on the point and on [`Options::is_clone`], so directories that are restored separately are replicas of
@@ -154,11 +156,14 @@ pub async fn restore(
         progress,
     };
     let groups = options.groups(plan);
-    let (meta, shards) = groups.split_first().context("the point has no groups")?;
+    let (meta, shards) = groups
+        .split_first()
+        .context("the restore point is corrupt: it lists no Raft groups")?;
     let summary = restore_metadata(&loader, meta, restored.clone()).await?;
     loader.load_groups(shards).await?;
 
-    // No further log entry can be replayed on rewritten rows.
+    // No further log entry can be replayed on rewritten rows, so record that only a restore of this exact point may
+    // continue from here.
     restored.continues_to.clone_from(&plan.name.id);
     dir.write_restored(&restored)?;
     for shard in shards {
@@ -182,7 +187,7 @@ pub async fn restore(
 /// # Errors
 /// Storage failed.
 pub(crate) fn finish_in_place(dir: &DataDir, store: &dyn StateStore, restored: RestoredData) -> anyhow::Result<()> {
-    // The rewrite is atomic, and removes the cluster's id.
+    // The rewrite is atomic, and removes the cluster's id. So metadata without an id has been rewritten already.
     if MetaView::load(store, 0)?.is_initialized() {
         rewrite::metadata(store, &restored)?;
     }
@@ -211,7 +216,7 @@ impl Target<'_> {
     /// Checks that the directory has no [`Occupant`].
     ///
     /// # Errors
-    /// It has one, or is unreadable.
+    /// The directory has an occupant, or is unreadable.
     pub fn require_vacant(&self) -> anyhow::Result<()> {
         let Some(contents) = self.occupant()?.as_ref().map(Occupant::describe) else {
             return Ok(());

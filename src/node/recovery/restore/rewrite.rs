@@ -1,7 +1,8 @@
 //! Adapts restored rows to the new cluster, as part of a restore or of a standby's promotion.
 //!
 //! It removes whatever applied only to the *source*, the cluster that was backed up: its members, shard map, node
-//! credentials and backup progress, and the sticky task queues of its workers.
+//! credentials and backup progress, and the sticky task queues of its workers. A *clone* is a restored cluster for
+//! testing, which must not use the source's tokens, archives or backups.
 
 use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
@@ -38,10 +39,10 @@ pub struct Summary {
 }
 
 /// Keeps what users have configured, and deletes the source's members, shard map, credentials and backup progress. The
-/// new map is made from the groups of the point, so it has no move or split in progress.
+/// new shard map is made from the groups of the point, so it has no move or split in progress.
 ///
-/// The cluster record loses its id, which marks the metadata as not yet initialized. It is held from the start, so a
-/// node that has not applied the initial metadata yet runs no workflows either. All changes are one write.
+/// The cluster record loses its id, which marks the metadata as not yet initialized. The cluster is held from the
+/// start, so a node that has not applied the initial metadata yet runs no workflows either. All changes are one write.
 ///
 /// # Errors
 /// Storage failed, a row is not valid metadata, or the backup of a clone would become a regular cluster.
@@ -70,7 +71,7 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyho
     let mut has_cluster = false;
     let mut changes = BatchBuilder::new();
     each_row(store, keys::one_slot(META_SLOT), |key, value, _| {
-        let (_, row) = Key::parse(key).context("metadata row")?;
+        let (_, row) = Key::parse(key).context("cannot parse the key of a row in the restored metadata")?;
         match &row {
             Key::Cluster => {
                 has_cluster = true;
@@ -103,11 +104,11 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyho
             | Key::PeerCredentials
             | Key::Backup
             | Key::BackupChunk { .. } => changes.delete(key),
-            _ => bail!("unexpected kind of row in the metadata"),
+            _ => bail!("cannot restore: unexpected kind of row in the metadata of the backup"),
         }
         Ok(())
     })?;
-    ensure!(has_cluster, "the metadata has no cluster record");
+    ensure!(has_cluster, "cannot restore: the metadata has no cluster record");
     store.write(&[changes.finish()?])?;
     Ok(summary)
 }
@@ -119,7 +120,8 @@ pub(super) fn metadata(store: &dyn StateStore, restored: &RestoredData) -> anyho
 /// Storage failed. A row that cannot be decoded is left as it is, for the shard to quarantine its workflow.
 pub(super) fn leave_sticky_queues(store: &dyn StateStore, slots: Range<Slot>) -> anyhow::Result<()> {
     for slot in slots {
-        // The tasks come first, because only their heads know the name of the normal queue.
+        // The tasks come first, because `move_task` reads the name of the normal queue from the run's head row, and
+        // `move_run` then clears the sticky queue there.
         each_row(store, keys::tasks(slot), |key, value, changes| {
             move_task(store, key, value, changes)
         })?;
@@ -157,8 +159,8 @@ fn move_run(store: &dyn StateStore, key: &[u8], changes: &mut BatchBuilder) -> a
     Ok(())
 }
 
-/// Calls `visit` with the key and value of each row in `range`, and writes the changes that it adds to the batch. It
-/// may or may not be called for rows that it has added itself.
+/// Calls `visit` with the key and value of each row in `range`, and writes the changes that it adds to the batch.
+/// `visit` may or may not be called for rows that it has added itself.
 ///
 /// # Errors
 /// Storage failed, or `visit` did.
@@ -193,7 +195,7 @@ fn each_row(
 }
 
 fn new_cluster(source: Cluster, restore: &Restore, restored: &RestoredData) -> Cluster {
-    // Workflows must not go back to request ids that an earlier restore has retired.
+    // Workflows must not go back to request ids that an earlier restore has retired, so keep `request_id_version`.
     let Restore {
         request_id_version,
         mut earlier,
@@ -203,6 +205,7 @@ fn new_cluster(source: Cluster, restore: &Restore, restored: &RestoredData) -> C
         source_cluster_id,
         ..
     } = source.restore.unwrap_or_default();
+    // A timeline other than 0 means that the source was itself restored. Remember that restore too.
     if timeline != 0 {
         let resumed = resumed.or(restore.point_time);
         earlier.push(Restore {
@@ -216,13 +219,14 @@ fn new_cluster(source: Cluster, restore: &Restore, restored: &RestoredData) -> C
     }
     Cluster {
         name: source.name,
-        // Metadata that was recovered from disks may be older than a split.
+        // Metadata that was recovered from disks may be older than a split, so also stay above the ids of the restored
+        // groups.
         next_group_id: restored
             .groups
             .iter()
             .map(|group| id_of(group) + 1)
             .fold(source.next_group_id, u64::max),
-        // A freeze would keep the shards from spreading over the new members.
+        // Unfreeze placement, because a freeze would keep the shards from spreading over the new members.
         placement: source.placement.map(|placement| Placement {
             is_frozen: false,
             ..placement
@@ -250,8 +254,9 @@ fn new_cluster(source: Cluster, restore: &Restore, restored: &RestoredData) -> C
     }
 }
 
-/// Keeps the schedule, but leaves it inactive: the restored cluster may yet be discarded. The clusters that the source
-/// has replaced must still be stopped.
+/// Keeps the source's backup schedule, but leaves it inactive, because the restored cluster may yet be discarded. Also
+/// keeps the takeover records that the source has not written yet, because the clusters that it replaced must still be
+/// stopped.
 fn inherited_backups(source: &backup::State) -> backup::State {
     let own = source.schedule.map(|schedule| SetSchedule {
         target: source.target.clone(),

@@ -2,8 +2,8 @@
 //! permissions before a failover.
 //!
 //! # Contract
-//! Following needs only reads, so a failed check never stops the follower. But the promoted cluster must store its
-//! takeover record and its backups there.
+//! The *follower*, the task that applies the backup, only reads, so a failed check never stops it. But the promoted
+//! cluster must write its takeover record and its backups to the store.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,14 +13,15 @@ use tokio::time::sleep;
 
 use super::{Standby, State};
 
-/// Each check leaves a small object in a store that forbids deletions.
+/// The interval is long because each check leaves a small object behind if the store forbids deletions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3_600);
 const RETRY: RetryPolicy = RetryPolicy::exponential("standby", Duration::from_secs(1), Duration::from_secs(15));
 
 impl Standby {
     /// Keeps the report's `write_problem` current.
     pub(super) async fn watch_write_access(&self) -> Infallible {
-        // The follower reports a store that cannot be read, and nothing must be written to a mistyped URI.
+        // Check only once backups have been read from the store. The follower already reports a store that cannot be
+        // read, and nothing must be written to a mistyped URI.
         let has_backups = |state: &State| state.report.newest_point_time.is_some() && state.report.problem.is_empty();
         let mut retries = RETRY.begin();
         let mut was_failing = false;

@@ -1,4 +1,7 @@
-//! Serves the calls of a promotion (`promotion.rs`) on one node.
+//! Serves the calls of a promotion (`promotion.rs`) on one node of a standby.
+//!
+//! A promotion is a round of Paxos. A *ballot* numbers an attempt, and a *proposal* names a restore point and the first
+//! members. The *follower* is the task that applies newer restore points.
 //!
 //! # Contract
 //! A ballot and a proposal are durable before they are acknowledged. A node that has accepted a proposal stays at the
@@ -9,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bristlecone_proto::Required;
 use bristlecone_proto::backup::standby_call::Kind;
 use bristlecone_proto::backup::{Promotion, StandbyCall, StandbyNode, StandbyState};
 use futures::future::BoxFuture;
@@ -19,11 +23,12 @@ use crate::membership::joins::StandbyHandler;
 
 /// How long a call waits for the follower.
 pub(super) const FOLLOW_WAIT: Duration = Duration::from_secs(4);
+/// How long `Stop` and `Reach` keep the follower from passing a point.
 const PAUSE_TIME: Duration = Duration::from_secs(60);
 
 impl StandbyHandler for Standby {
     fn serve(self: Arc<Self>, call: StandbyCall) -> BoxFuture<'static, Result<StandbyNode, String>> {
-        // A write must finish under its lock, even if the caller disconnects.
+        // Serve the call in its own task, because a write must finish under its lock even if the caller disconnects.
         let served = self.env.tasks.clone().spawn_joined(async move {
             self.handle(call.kind.context("this version does not support the call")?)
                 .await
@@ -89,9 +94,9 @@ impl Standby {
     }
 }
 
-/// Returns the stored state of `node` after a call, or why it refuses that.
+/// Returns the stored state of `node` after a call, or why the node refuses the call.
 fn after(node: &StandbyNode, ballot: u64, call: &Kind) -> anyhow::Result<StandbyState> {
-    let mut stored = node.state.clone().unwrap_or_default();
+    let mut stored = node.state.clone().required("StandbyNode.state")?;
     ensure!(ballot >= stored.ballot, "another command is promoting the standby");
     stored.ballot = ballot;
     if let Kind::Accept(promotion) | Kind::Commit(promotion) = call {

@@ -1,6 +1,8 @@
 //! The standby's main loop: finds the next restore point in the backup, downloads the mutations that lead to it, and
 //! passes them to the journal. Moving from one point to a later one is a *step*.
 //!
+//! This loop is the *follower*, and a *round* is one pass of it.
+//!
 //! # Contract
 //! A step is applied only if, for every group, the backed-up log continues exactly from the node's current point to the
 //! next point. So the node never mixes two histories. An error in reading the backup is reported and retried, and
@@ -30,10 +32,11 @@ use crate::NodeConfig;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY: RetryPolicy = RetryPolicy::exponential("standby", Duration::from_secs(1), Duration::from_secs(8));
 const LISTED_POINTS_MAX: usize = 1_000;
-/// A node that is behind takes this many points in one step: a minute of them.
+/// A node that is behind advances by at most this many points in one step, which is a minute of backups by default.
 const STEP_POINTS_MAX: usize = 12;
 const CONCURRENT_GROUPS: usize = 4;
-/// A new base is loaded only after this many rounds, because the listing of a shared directory can lag.
+/// A new base is loaded only after this many rounds without progress, because the listing of a shared directory can
+/// lag.
 const ROUNDS_BEFORE_LOAD: u32 = 3;
 
 struct Follower<'a> {
@@ -46,7 +49,7 @@ struct Follower<'a> {
 /// The outcome of a round that did not fail.
 #[derive(Debug, PartialEq, Eq)]
 enum Round {
-    /// The node has the newest point that it may have.
+    /// The node has the newest point, or the point that a promotion does not let it pass.
     Settled,
     Behind,
 }
@@ -162,7 +165,8 @@ impl Follower<'_> {
                     });
                 }
                 Err(Ok(error @ Error::Store(_))) => return Err(error.into()),
-                // The error of the very next point is the cause.
+                // Report the error of the point right after the current one, because it explains why later points fail
+                // too.
                 Err(Ok(error)) => failure = failure.or((index == 0).then_some(error)),
                 Err(Err(error)) => return Err(error),
             }
@@ -268,11 +272,13 @@ impl Follower<'_> {
         }
     }
 
+    /// Returns the latest time that a point may have. Points that are dated further in the future are ignored.
     fn horizon(&self) -> i64 {
         point_time_max(self.standby.env.clock.wall())
     }
 
-    /// Finds the newest point up to `time`. One that was recovered from disks may have uncommitted entries.
+    /// Finds the newest point up to `time`. Skips the points that `cluster recover` wrote, which may have uncommitted
+    /// entries.
     async fn newest_until(&self, repository: &Repository, mut time: i64) -> Result<PointRef, Error> {
         loop {
             let point = repository.find_point(&PointSelector::Time(time)).await?;
@@ -294,7 +300,7 @@ impl Follower<'_> {
         }
         points.retain(|point| point.time <= self.horizon());
         points.dedup();
-        // Pruning always keeps the newest point, so this is not an idle primary.
+        // Pruning always keeps the newest point, so an empty list is an error, even if the primary is idle.
         let newest = points.last().map(|point| timestamp(point.time)).ok_or_else(|| {
             Error::NoMatch(format!(
                 "{} has neither point {} of cluster {} nor a later one; check --standby-of, and this node's clock",
@@ -339,7 +345,8 @@ impl Follower<'_> {
             .iter()
             .map(|group| self.download(repository, group, &download))
             .collect();
-        // No download is cancelled, because its write would go on, into the file of the next step.
+        // Wait for all downloads even if one fails. The blocking write of a cancelled download would continue, and
+        // could end up in the next step's file.
         let outcomes: Vec<_> = stream::iter(groups).buffered(CONCURRENT_GROUPS).collect().await;
         let downloaded: anyhow::Result<()> = outcomes.into_iter().collect();
         match downloaded {
@@ -385,8 +392,9 @@ impl Follower<'_> {
 
 /// Returns the points to try, with their indexes, until one can be reached.
 ///
-/// The first choice stays within one base, because a new one forgets the writers of the earlier log. The others get as
-/// near to a fault as possible, or past a point that is corrupt or belongs to a copy of the primary.
+/// The first choice stays within one base, because the points of a new base no longer list the writers of the earlier
+/// log. The other choices get as near to a fault in the backup as possible, or past a point that is corrupt or belongs
+/// to a copy of the primary.
 fn candidates(later: &[PointRef]) -> Vec<(usize, &PointRef)> {
     let base = later.first().map(|point| &point.base_id);
     let near = later.iter().enumerate().take(STEP_POINTS_MAX);

@@ -27,8 +27,8 @@ use bristlecone_storage::state::{Batch, BatchBuilder, StateStore, keys};
 use bristlecone_storage::vfs::{Open, Vfs, VfsFile, read_exact_at};
 use bytes::Bytes;
 
-/// The progress is stored as the state of this pseudo-group. After a promotion, the first start deletes it together
-/// with the state of all real groups.
+/// The progress is stored as the state of this group id, which no Raft group has. After a promotion, the first start
+/// deletes it together with the state of all real groups.
 const PROGRESS_GROUP: u64 = 0;
 const DOWNLOAD: &str = "download";
 const HEADER_BYTES: u64 = 8;
@@ -181,7 +181,7 @@ fn read_frame(file: &dyn VfsFile, offset: u64) -> std::io::Result<Option<(Journa
     file.read_at(header.as_flattened_mut(), offset)?;
     let [length, checksum] = header.map(u32::from_le_bytes);
     let end = offset + HEADER_BYTES + u64::from(length);
-    // No frame is empty. A zeroed range would otherwise pass as several.
+    // No frame is empty. A zeroed range would otherwise be read as a series of valid empty frames.
     if length == 0 || end > file.len()? {
         return Ok(None);
     }

@@ -1,11 +1,12 @@
-//! Loads a whole restore point, beginning with its base. `follow.rs` needs this for a new standby, and when it cannot
-//! continue from its current point because the backed-up log has a gap, has forked or is corrupt.
+//! Loads a whole restore point, beginning with its *base*, the backup's full copy of the rows. `follow.rs` needs this
+//! for a new standby, and when it cannot continue from its current point because the backed-up log has a gap, has
+//! forked or is corrupt.
 //!
 //! # Contract
 //! A node keeps its current point, and can be promoted at it, until the new point is completely loaded. The new point
 //! is loaded into a replacement store, and a restart swaps the two stores, as in a repair (`repair/mod.rs`). An
-//! interrupted load is resumed. A standby holds a lease on the backup only during a load, so a standby that is down
-//! never prevents pruning.
+//! interrupted load is resumed. A standby holds a *lease*, which keeps a point from being pruned, only during a load,
+//! so a standby that is down never prevents pruning.
 
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ use crate::recovery::restore::Loader;
 pub(super) struct Loads<'a> {
     standby: &'a Standby,
     replacement: Option<Arc<dyn StateStore>>,
-    /// An earlier process may have left one too.
+    /// Whether a replacement store may exist on disk. It starts as true, because an earlier process may have left one.
     may_have_replacement: bool,
 }
 
@@ -79,7 +80,7 @@ impl<'a> Loads<'a> {
         Ok(())
     }
 
-    /// Deletes an unfinished replacement, because the node's own rows can follow again.
+    /// Deletes an unfinished replacement, once the node can follow the backup with its current store again.
     pub fn abandon(&mut self) -> anyhow::Result<()> {
         self.replacement = None;
         if std::mem::take(&mut self.may_have_replacement) {
@@ -186,8 +187,8 @@ impl<'a> Loads<'a> {
 
 /// Returns whether a full load of `newest` could help, given that the log does not lead from `own` to `newest`.
 ///
-/// Only a new base avoids a gap, and only a new coordinator can have forked the log. A point that merely has an
-/// earlier state, and a later time from a wrong clock, must not take the node back.
+/// Only a new base avoids a gap, and only a new backup coordinator can have forked the log. A point that has fewer
+/// entries than `own`, and is the newest only because a clock was wrong, must not take the node back.
 pub(super) fn may_bypass(own: &Point, newest: &Point) -> bool {
     let entries = |point: &Point| {
         point

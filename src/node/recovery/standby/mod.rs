@@ -1,8 +1,10 @@
 //! A standby: a restore that keeps following a continuous backup, until an operator promotes it.
 //!
 //! Startup calls [`run`] for a node with `--standby-of`. The cluster that writes the backup is the *primary*, or
-//! *source*. A *point* is a restore point, a *base* is a full copy of the rows, and the *follower* is the task that
-//! applies new points.
+//! *source*. The *follower* is the task that applies new restore points.
+//!
+//! A promotion is a round of Paxos: a *ballot* numbers an attempt, and its *decision* names a point and the first
+//! members. The *seeds* are the addresses of the standby's other nodes.
 //!
 //! | File | Purpose |
 //! | --- | --- |
@@ -282,7 +284,7 @@ impl Standby {
             let promotion = active.required("StandbyState.committed")?;
             let restored = restored_start::begin(node.config, node.env)
                 .await?
-                .context("the restore is missing")?;
+                .context("cannot finish the promotion: the data directory has no `restored` file")?;
             let others = promotion.members.iter().filter(|member| member.key != self.me.key);
             let role = Role::JoinOrBootstrap {
                 seeds: others.map(|member| member.internal_address.clone()).collect(),
@@ -290,7 +292,8 @@ impl Standby {
                 shards: restored_start::shards(&restored).len() as u32,
                 replication_factor: promotion.replication_factor,
             };
-            // The replaced cluster, or the founder of an earlier decision, may still call this address.
+            // Use an empty record of callers. Calls from another cluster normally stop a node from creating one, but
+            // the replaced cluster, or a cluster from an earlier decision, may still call this address.
             let config = NodeConfig {
                 role,
                 ..node.config.clone()
@@ -338,12 +341,13 @@ impl Standby {
             .await
     }
 
-    /// Waits until the standby has become a cluster, and closes this node.
+    /// Waits until the standby has become a cluster, and then sets `is_closed`.
     async fn await_cluster(self: &Arc<Self>) -> PromotedCluster {
         loop {
             if let Some(cluster) = self.find_cluster().await {
                 let _changing = self.changing.lock().await;
-                // A rewrite must end first, because it would outlive this future.
+                // If `finish_restore` is still rewriting the rows, wait for it, because its blocking work would outlive
+                // this future.
                 if self.read(|state| state.stored.committed.is_none()) || !matches!(self.dir.restored(), Ok(None)) {
                     self.update(|state| state.is_closed = true);
                     return cluster;
@@ -356,7 +360,8 @@ impl Standby {
     async fn find_cluster(self: &Arc<Self>) -> Option<PromotedCluster> {
         let site = self.survey(false).await;
         let followed = self.read(|state| state.stored.source_cluster_id.clone());
-        // A node that lost its disk after the promotion may have begun to follow the new cluster itself.
+        // A node that lost its disk after the promotion may have begun to follow the new cluster itself, so accept that
+        // cluster too.
         site.cluster.filter(|cluster| {
             let source = cluster.restore.as_ref().map(|restore| &restore.source_cluster_id);
             followed.is_empty() || source == Some(&followed) || cluster.cluster_id == followed
@@ -477,7 +482,7 @@ fn member(me: &Member, state: &StandbyState) -> StandbyMember {
     }
 }
 
-/// Identifies this program. Two different ones might rewrite the rows differently.
+/// Identifies this program. Two different builds might rewrite the rows differently.
 fn program() -> String {
     format!("{VERSION} ({COMMIT})")
 }

@@ -1,6 +1,8 @@
 //! Coordinates a promotion, which turns a standby into a cluster. It runs on the node that `bristlecone standby
 //! promote` has called. `calls.rs` is the receiving side.
 //!
+//! A *switchover* is a promotion that must lose no writes.
+//!
 //! # Contract
 //! Commands may be interrupted, repeated or run concurrently, so a standby's nodes may begin to create several
 //! clusters. At most one of those clusters ever has a quorum. Each attempt is a ballot of Paxos, whose value is a
@@ -78,7 +80,7 @@ impl Standby {
     async fn attempt(self: &Arc<Self>, request: &PromoteStandbyRequest) -> Result<Promotion, Halt> {
         let site = self.survey(self.read(|state| state.stored.accepted.is_none())).await;
         check(&site, request)?;
-        // A first member is briefly silent while it opens its log, which is no reason to begin again.
+        // A first member briefly stops responding while it opens its log. Do not start a new ballot because of that.
         if site.nodes.iter().any(|node| node.is_promoting)
             && let Some(decided) = site.decided()
         {
@@ -197,7 +199,7 @@ fn check(site: &Site, request: &PromoteStandbyRequest) -> Result<(), Halt> {
     if sources.len() > 1 {
         let sources = sources.join(", ");
         return Err(Halt::Refused(format!(
-            "the nodes follow different clusters ({sources}); stop the wrong ones"
+            "the nodes follow different clusters ({sources}); stop the nodes that follow the wrong cluster"
         )));
     }
 
@@ -262,7 +264,7 @@ fn check_quorum(site: &Site, promotion: Option<&Promotion>) -> Result<(), Halt> 
 /// node that has confirmed that no newer point exists.
 fn check_current(site: &Site, request: &PromoteStandbyRequest) -> Result<(), Halt> {
     let is_healthy = |node: &&StandbyNode| node.point.as_ref() == site.point() && node.problem.is_empty();
-    // A node that has accepted a proposal does not follow by itself.
+    // A node that has accepted a proposal stops following the backup, so waiting for it would not help.
     let is_following = |node: &&StandbyNode| node.state.as_ref().is_some_and(|state| state.accepted.is_none());
     let healthy = site.nodes.iter().filter(is_healthy);
     if site.decided().is_some() || healthy.clone().any(|node| node.unapplied_points == 0) {

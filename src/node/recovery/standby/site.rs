@@ -1,7 +1,8 @@
 //! Calls all nodes of a standby, and collects their replies in a [`Site`].
 //!
 //! `promotion.rs` uses the methods of [`Site`], which do no I/O, to count votes, to find an earlier proposal that it
-//! must adopt, and to choose the restore point and the first members.
+//! must adopt, and to choose the restore point and the first members. A promotion is a round of Paxos, in which a
+//! *ballot* numbers an attempt. A cluster is *forming* from its creation until it has had a quorum.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -36,7 +37,8 @@ pub(super) struct Site {
 }
 
 impl Standby {
-    /// Describes this node and those that its seeds lead to. If `is_fresh`, each first looks for a newer point.
+    /// Describes this node and the nodes at the addresses in `--join`. If `is_fresh`, each node first looks for a newer
+    /// point.
     pub(super) fn survey<'a>(self: &'a Arc<Self>, is_fresh: bool) -> BoxFuture<'a, Site> {
         Box::pin(async move {
             let seeds = self.config.role.seeds();
@@ -47,7 +49,7 @@ impl Standby {
             let lookups = join_all(seeds.iter().map(|seed| self.peers.resolve(seed, LOOKUP_WAIT))).await;
             for (seed, lookup) in seeds.iter().zip(lookups) {
                 let found = if seed == own { Ok(vec![own.clone()]) } else { lookup };
-                // A name often has an IPv4 and an IPv6 address for each node.
+                // A name often has an IPv4 and an IPv6 address for each node, so count only the larger family.
                 let ipv6 = found
                     .iter()
                     .flatten()
@@ -124,6 +126,7 @@ impl Standby {
             return Arc::clone(self).serve(call).await;
         }
         let request = Request {
+            // 0 selects the receiver's default timeout.
             timeout_ms: 0,
             trace: None,
             kind: Some(request::Kind::Standby(Box::new(call))),
@@ -191,12 +194,13 @@ impl Site {
             .count()
     }
 
-    /// Returns the latest proposal, if it must be adopted whole: its cluster is forming, or these nodes are too few of
-    /// its first members to rule out that it has a quorum.
+    /// Returns the latest proposal, if it must be adopted whole: its cluster is forming, or a majority of its first
+    /// members has not responded, and so may have formed a quorum.
     pub fn binding(&self) -> Option<&Promotion> {
         let latest = self.latest()?;
         let mut forming = self.nodes.iter().filter(|node| node.is_forming).filter_map(committed);
-        // A node that has lost its disk is in no cluster either.
+        // Also match by address: a first member that has lost its disk has a new key, but its response still shows that
+        // it is in no cluster.
         let is_known = |member: &&StandbyMember| {
             self.members()
                 .any(|known| known.key == member.key || known.internal_address == member.internal_address)
@@ -205,7 +209,8 @@ impl Site {
         (forming.any(|promotion| promotion.id == latest.id) || silent > latest.members.len() / 2).then_some(latest)
     }
 
-    /// Returns the latest proposal, if its point is final. That is also so once a node has rewritten its rows for it.
+    /// Returns the latest proposal, if its point is final. The point is final if the proposal must be adopted whole, or
+    /// once a node has rewritten its rows for that point.
     pub fn decided(&self) -> Option<&Promotion> {
         let has_begun = |latest: &&Promotion| {
             self.nodes

@@ -1,4 +1,6 @@
 //! Reports a standby node's state to its peers, its probes and its metrics.
+//!
+//! The *follower* is the task that applies new restore points.
 
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ use super::{Standby, State, program};
 use crate::ports::Ports;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
-/// A follower that has not listed the points for this long hangs, although it has no error.
+/// A follower that has not listed the points for this long is reported as stuck, even if it has no error.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(120);
 /// First members that have not created their cluster in this time are chosen again.
 const PROMOTION_TIME_MAX: Duration = Duration::from_secs(15);
@@ -47,7 +49,7 @@ impl Standby {
             }
             let node = self.describe();
             let now = self.env.clock.wall();
-            // A first member reports its steps itself.
+            // A first member reports its progress while it creates the cluster, so do not overwrite that.
             if let Some(reason) = self.read(|state| state.active().is_none().then(|| unready_reason(state))) {
                 ports.report_waiting(reason.to_owned());
             }

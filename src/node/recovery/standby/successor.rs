@@ -2,8 +2,9 @@
 //! primary. The standby's data would then be out of date.
 //!
 //! # Contract
-//! The periodic search only feeds `standby status`. It runs concurrently with the follower, and cannot delay it. A
-//! switchover and `cluster resume` do not rely on its result, and search again.
+//! The periodic search only feeds `standby status`. It runs concurrently with the task that follows the backup, and
+//! cannot delay that task. `standby promote --switchover` and `cluster resume` do not rely on its result, and search
+//! again.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -41,14 +42,15 @@ impl Standby {
         }
     }
 
-    /// Returns the id of the cluster that runs the workflows of cluster `id`, if that has been replaced.
+    /// Returns the id of the cluster that runs the workflows of cluster `id`, if cluster `id` has been replaced.
     ///
     /// # Errors
     /// The records cannot be listed or read.
     pub(super) async fn find_successor(&self, id: String) -> anyhow::Result<Option<String>> {
         let root = self.env.blobs.open(&self.source.uri)?;
         let source = self.repository(&root, &id);
-        // The operator will discard this standby, so the name of a record is not evidence enough.
+        // The operator will discard this standby if a successor is reported, so verify the record's content instead of
+        // trusting its name.
         self.lineage(&root, &[id])
             .await
             .verified_successor(&source)

@@ -12,7 +12,7 @@ use bristlecone_storage::vfs::{DirLock, RealVfs, Vfs};
 
 use crate::DataDir;
 
-/// A surviving data directory. No node can start on it while this exists.
+/// A surviving data directory. No node can start on it while this value exists.
 #[derive(Debug)]
 pub struct Disk {
     pub(super) dir: PathBuf,
@@ -37,7 +37,7 @@ impl Disk {
     }
 
     /// Opens a data directory. `open_store` gets the directory of the state store, and must not change it. A corrupt
-    /// log or store is not an error, because the other one, or another disk, may be of use.
+    /// log or store is not an error, because the rest of the directory, or another disk, may still be usable.
     ///
     /// # Errors
     /// The directory is in use or inaccessible, or has no identity that this version supports.
@@ -60,9 +60,13 @@ impl Disk {
 
         let store = open_store(&data.state());
         let log = LogReader::open(vfs, &data.log());
-        // Going on would lose writes because of a mistake, such as running as the wrong user.
+        // Fail on an I/O error instead of skipping the data. It may come from a mistake, such as running as the wrong
+        // user, and continuing would lose writes.
         let exists = |path: PathBuf| !matches!(vfs.exists(&path), Ok(false));
-        let remedy = "fix this error, or leave this directory out";
+        let remedy = format!(
+            "fix this error, or run the command without {}, which may lose writes",
+            dir.display()
+        );
         match (&store, &log) {
             (Err(error @ state::Error::Io(_)), _) if exists(data.state()) => bail!("{error}; {remedy}"),
             (_, Err(error @ LogError::Open(_))) if exists(data.log()) => bail!("{error}; {remedy}"),

@@ -1,5 +1,8 @@
 //! Recovers one Raft group from its surviving replicas.
 //!
+//! `cluster recover` calls this for each group. A *survivor* is a node whose disk is left. A *cursor* is the position
+//! of a group's last applied batch.
+//!
 //! # Contract
 //! Replicas are ranked by their last log id, as in an election. Each slot comes from the best replica that can read it.
 //! The whole log is replayed, including entries that are not known to be committed: the lost replicas may have
@@ -73,8 +76,8 @@ struct Replayed {
 }
 
 impl Recovered {
-    /// Adds a group, which no extent in `groups` or in the backup may divide. Its slots that neither a disk nor the
-    /// backup can supply stay empty.
+    /// Adds the group with `extent`. No extent in `groups` or in the backup may have a boundary inside `extent`. The
+    /// slots that neither a disk nor the backup can supply stay empty.
     ///
     /// # Errors
     /// The backup is needed, and cannot be read.
@@ -259,7 +262,7 @@ impl Recovered {
 }
 
 impl Replica<'_> {
-    /// Orders the replicas that have a slot in common, as [`progress`] does their states.
+    /// Orders the replicas that have a slot in common. As in [`progress`], a child ranks above its ancestors.
     fn rank(&self) -> (u32, (u64, u64, u64)) {
         (self.extent.first_slot, rank(&self.last))
     }
@@ -323,7 +326,7 @@ impl Replica<'_> {
 }
 
 /// Orders the states that have a slot in common. A child begins at a higher slot than its ancestors, and an epoch
-/// begins after all committed decisions of earlier epochs.
+/// begins after all committed batches of earlier epochs.
 fn progress(extent: &Extent, cursor: &Cursor) -> impl Ord + use<> {
     (extent.first_slot, cursor.term, cursor.restart, cursor.number)
 }

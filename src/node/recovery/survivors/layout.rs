@@ -1,5 +1,7 @@
 //! Finds the replicas on the surviving disks, and decides which shards the recovered cluster has.
 //!
+//! This is a step of `cluster recover`.
+//!
 //! # Contract
 //! The metadata, the disks and the backup may each be from before or after a split. The slots are divided wherever any
 //! of them has a boundary, so each recovered shard lies within one group of every source. A split that is only in a log
@@ -69,8 +71,8 @@ impl Recovered {
     }
 }
 
-/// Returns the recovered shards, ordered by id. `known` has every extent of any source. A child that none of them has
-/// gets an id that is at least `next_id`.
+/// Returns the recovered shards, ordered by id. `known` has every extent of any source. A child that no source has gets
+/// an id that is at least `next_id`.
 pub(super) fn shards(known: &[Extent], next_id: u64) -> Vec<Extent> {
     let bounds = known
         .iter()
@@ -86,7 +88,7 @@ pub(super) fn shards(known: &[Extent], next_id: u64) -> Vec<Extent> {
             first_slot,
             end_slot,
         };
-        // A group keeps its first slot for ever.
+        // A group keeps its first slot permanently, so reuse the id of a known group that begins at this slot.
         match known
             .iter()
             .find(|extent| extent.first_slot == first_slot && !shards.contains_key(&extent.group_id))
@@ -115,7 +117,7 @@ fn read_group(store: &dyn StateStore, id: u64) -> anyhow::Result<Option<(Extent,
     };
     let state = store
         .get(&keys::group_state(id))?
-        .context("its applied state is missing")?;
+        .context("the record of its last applied log entry is missing")?;
     Ok(Some((Extent::decode(extent)?, GroupState::decode(state)?)))
 }
 

@@ -4,7 +4,7 @@
 //!
 //! # Contract
 //! - The disks are only read, so a recovery can be repeated, and the old cluster can still be started instead.
-//! - Every write that any readable survivor had is included, unless a later leader had replaced it (`group`).
+//! - Every write on any readable disk is included, unless a later leader had replaced it (`group`).
 //! - Slots that no disk has, or that are newer in a backup, come from that backup.
 //! - Some disks or the backup may be from before a shard was split, and others from after (`layout`).
 //! - Shards may end at different moments. `reconcile` makes sure that no workflow waits for a lost message, and lists
@@ -101,7 +101,8 @@ impl Recovery {
         let feature_level = cursors()
             .map(|cursor| cursor.feature_level)
             .fold(meta.cluster.feature_level, u32::max);
-        // Sequence numbers start at the time of an entity's creation, and rise more slowly than the clock.
+        // Sequence numbers start at the time of an entity's creation, and rise more slowly than the clock. So the
+        // latest time is above all of them.
         let latest = cursors().map(|cursor| cursor.time).fold(now, i64::max);
         let sequence_min = if planted!(SendSequenceReused) {
             0
@@ -134,12 +135,14 @@ impl Recovery {
         &self.report
     }
 
-    /// Writes a base and an inconsistent point. `progress` gets the size of each stored object.
+    /// Writes a *base* (a copy of all rows) and a restore point. The point is marked as inconsistent, because its
+    /// shards may end at different moments. `progress` gets the size of each stored object.
     ///
     /// # Errors
     /// The repository already has a point, or cannot be written, or a disk cannot be read.
     pub async fn write(&self, to: &Repository, tasks: &Tasks, progress: &Progress) -> anyhow::Result<PointRef> {
-        // A later restore of the newest point must not pick this one by mistake, nor this restore another one.
+        // A restore picks the newest point by default. If the recovered point shared a destination with regular points,
+        // a restore could pick the wrong kind.
         if let Some(point) = to.points().try_next().await? {
             bail!(
                 "the destination already has restore point {} of this cluster; choose an empty one",
@@ -195,7 +198,7 @@ impl Recovery {
 /// Returns the id of the cluster that all disks belong to.
 ///
 /// # Errors
-/// They are not from distinct nodes of one cluster.
+/// The disks are not from distinct nodes of one cluster.
 pub fn common_cluster(disks: &[Disk]) -> anyhow::Result<String> {
     let first = disks.first().context("there is no data directory to recover from")?;
     for (count, disk) in disks.iter().enumerate() {
@@ -214,7 +217,7 @@ pub fn common_cluster(disks: &[Disk]) -> anyhow::Result<String> {
             .find(|other| other.identity.node_id == identity.node_id)
         {
             bail!(
-                "{} and {dir} both belong to node {}; pass only the newer one",
+                "{} and {dir} both belong to node {}; pass only the newer directory",
                 twin.dir.display(),
                 identity.node_id
             );

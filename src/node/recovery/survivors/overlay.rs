@@ -1,4 +1,5 @@
-//! The rows of the recovered cluster: for each slot, those of one surviving store, with changes on top.
+//! The rows of the recovered cluster: for each slot, the rows of one surviving node's store, with changes on top.
+//! `cluster recover` builds them, and then writes them to a backup.
 //!
 //! # Contract
 //! The stores are never written. Replayed log entries and corrections are kept in memory instead. A node flushes its
@@ -42,7 +43,7 @@ impl Overlay {
     /// Applies the operations of `batch` that affect this overlay's slots.
     ///
     /// # Errors
-    /// A store cannot be read, or a counter holds something else than a number.
+    /// A store cannot be read, or a counter holds something other than a number.
     pub fn apply(&mut self, batch: &Batch) -> Result<()> {
         for op in batch {
             match op {

@@ -2,7 +2,8 @@
 //!
 //! `cluster recover` runs this after it has read all shards. If one shard has lost its latest writes, its entities may
 //! have forgotten messages that entities in other shards remember. An entity is *listed* when it is added to the
-//! report, for the operator to check.
+//! report, for the operator to check. A sender gives its messages rising *sequence* numbers, and a receiver stores a
+//! receipt for each message that it has applied, so that it can drop duplicates.
 //!
 //! # Contract
 //! An entity is consistent in itself, including its outbox, so a message that is still in an outbox needs no
@@ -50,10 +51,11 @@ const PAGE: Limit = Limit {
     rows: 1_024,
     bytes: 4 << 20,
 };
+/// The byte that follows the slot in the keys of entity rows. The next constant is that of visibility rows.
 const ENTITY_TABLE: u8 = 0x01;
 const VISIBILITY_TABLE: u8 = 0x30;
 
-/// How far a recovered slot reaches.
+/// How recent the recovered rows of a slot are.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reach {
     /// The shard's time at its last recovered write.
@@ -112,7 +114,8 @@ impl<'a> Reconciliation<'a> {
         self.raise_feature_level(feature_level);
         self.lower_index_version();
         self.recreate_namespaces()?;
-        // Receipts are compared with the senders' sequences, which the other corrections advance.
+        // Receipts are compared with the senders' sequences, which the other corrections advance. So check the receipts
+        // first.
         let checking = |what| move |slot: Slot| progress(format!("Checking {what}: slot {} of {SLOTS}", slot + 1));
         self.each_row(ENTITY_TABLE, Self::check_receipt, checking("messages"))?;
         self.each_row(ENTITY_TABLE, Self::check_schedule, checking("schedules"))?;
@@ -180,7 +183,7 @@ impl<'a> Reconciliation<'a> {
                 return Ok(());
             };
             let entity = this.load_entity(&id)?;
-            // A slot that is lost altogether had children of any age.
+            // Check old runs too: if a whole slot is lost, children of any age are lost with it.
             this.list_lost_children(&entity, &run)?;
             if is_old {
                 return Ok(());

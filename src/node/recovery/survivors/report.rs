@@ -39,11 +39,11 @@ pub struct GroupReport {
     pub end_slot: u32,
     /// The sources of its slots, best first. There are several only if a disk is partly corrupt.
     pub sources: Vec<Source>,
-    /// The slots that nothing can supply. They come back empty.
+    /// The slots that nothing can supply. They are empty after the restore.
     pub lost_slots: Vec<Slot>,
-    /// The number of voters, according to the newest replica; 0 if that is unreadable.
+    /// The number of voters, according to the newest replica; 0 if no replica is readable.
     pub voters: usize,
-    /// How many of them survive with an intact log.
+    /// How many of the voters survive with an intact log.
     pub surviving_voters: usize,
 }
 
@@ -52,7 +52,7 @@ pub struct GroupReport {
 pub struct Source {
     /// The data directory, or `None` for the backup.
     pub data_dir: Option<PathBuf>,
-    /// The node that it belongs to.
+    /// The node that the directory belongs to, or `None` for the backup.
     pub node_id: Option<u64>,
     /// The number of slots.
     pub slots: usize,
@@ -101,7 +101,7 @@ pub struct Finding {
     pub other: String,
 }
 
-/// A mismatch between two workflows, most serious first.
+/// A mismatch between two workflows, most serious first. In each description, "it" is the workflow in the [`Finding`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Problem {
@@ -142,7 +142,7 @@ impl Report {
                 .all(|group| 2 * group.surviving_voters > group.voters)
     }
 
-    /// Returns the number of slots that come back empty.
+    /// Returns the number of slots that are empty after the restore.
     pub fn lost_slots(&self) -> usize {
         self.groups.iter().map(|group| group.lost_slots.len()).sum()
     }
@@ -182,6 +182,7 @@ impl GroupReport {
                 config.voters.iter().filter(|voter| survivors.contains(voter)).count(),
             )
         });
+        // During a change of voters there are two sets. Judge by the set whose survivors are furthest from a majority.
         let weakest = counts.min_by_key(|(voters, surviving)| 2 * *surviving as i64 - *voters as i64);
         (self.voters, self.surviving_voters) = weakest.unwrap_or_default();
         self.voters > 0 && 2 * self.surviving_voters >= self.voters

@@ -1,4 +1,4 @@
-//! The settings that exclude each other.
+//! The settings of `bristlecone start` that exclude each other.
 //!
 //! # Contract
 //! Flags override environment variables, which override the file. A setting also overrides the settings that it

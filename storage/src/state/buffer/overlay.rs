@@ -1,4 +1,8 @@
-//! Merges buffered writes into reads of the stored rows, so that a read never has to wait for a drain.
+//! Merges buffered writes into reads of the stored rows, so that a read never has to wait for a *drain*, which writes
+//! the buffer to RocksDB.
+//!
+//! Every read of the RocksDB store goes through an [`Overlay`]. A buffer indexes its operations in *buckets*, of which
+//! there is one for each slot.
 
 use std::iter::Peekable;
 use std::ops::ControlFlow;

@@ -1,4 +1,5 @@
-//! An order-preserving, prefix-free encoding for the fields of a key.
+//! An order-preserving, prefix-free encoding for the fields of a key of the state store. `keys.rs` declares all tables
+//! with it.
 //!
 //! # Contract
 //! ```text

@@ -1,4 +1,7 @@
 //! Key ranges for rows that are read, written or deleted together.
+//!
+//! The hexadecimal numbers are the tags of the tables and row kinds, which [`super::Key`] declares. A *pseudo-slot*
+//! holds rows that belong to no shard, such as the metadata.
 
 use std::cmp::Reverse;
 
@@ -37,11 +40,11 @@ pub fn owner(key: &[u8]) -> Option<&[u8]> {
     let table = *key.get(2)?;
     let parts = key.get(3..)?;
     let rest = match table {
-        // Run, History
+        // The tables `Run` and `History`: the run id.
         0x10 | 0x11 => skip_id(parts)?,
-        // Entity, Outbox
+        // The tables `Entity` and `Outbox`: the namespace id and the workflow id.
         0x01 | 0x23 => skip_text(skip_id(parts)?)?,
-        // Visibility
+        // The table `Visibility`: the namespace id and the run id.
         0x30 => skip_id(skip_id(parts)?)?,
         _ => return None,
     };
@@ -53,7 +56,8 @@ pub fn run_rows(slot: Slot, run_id: &str) -> KeyRange {
     Prefix::new(slot, 0x10).with(&Id::new(run_id)).range()
 }
 
-/// Returns the range of the rows that are loaded with a run, which excludes its cold rows.
+/// Returns the range of the rows that are loaded with a run, which excludes its *cold* rows. Those have tags from 0x80
+/// on, and are read only on demand.
 pub fn loaded_run_rows(slot: Slot, run_id: &str) -> KeyRange {
     let run = Prefix::new(slot, 0x10).with(&Id::new(run_id));
     KeyRange::new(run.0.clone(), run.with(&0x80_u8).0)
@@ -130,12 +134,14 @@ pub fn permits(slot: Slot) -> KeyRange {
     table(slot, 0x28)
 }
 
-/// Returns the range of a namespace's dirty markers in a slot.
+/// Returns the range of a namespace's dirty markers in a slot. Each marks an entity that a migration must copy from
+/// Temporal again.
 pub fn dirty_markers(slot: Slot, namespace_id: &str) -> KeyRange {
     Prefix::new(slot, 0x29).with(&Id::new(namespace_id)).range()
 }
 
-/// Returns the range of the owners of concurrency limits, given the first slot of a shard.
+/// Returns the range of the rows that name the broker which enforces each concurrency limit, given the first slot of a
+/// shard.
 pub fn limit_owners(slot: Slot) -> KeyRange {
     table(slot, 0x42)
 }

@@ -1,6 +1,8 @@
 //! Decides when a compaction would free enough disk space to be worth its cost. `reclaim.rs` runs the compactions.
 //! *Garbage* is the space that deleted or overwritten rows still occupy.
 //!
+//! A *purge* here is a deletion of many rows, for example by retention. It is unrelated to the purging of the Raft log.
+//!
 //! # Contract
 //! The bytes that are rewritten are proportional to the garbage, and the size of a single compaction does not grow with
 //! the store.
@@ -9,19 +11,23 @@
 //! Retention deletes rows in about that order, so most files become garbage as a whole, and need no copying. The
 //! remaining files are collected in *rounds*, each of which empties a few of the oldest files.
 
-/// Blob files are collected once this percentage of them is garbage, or the second if space is needed now.
+/// Blob files are collected once this percentage of them is garbage. [`URGENT_BLOB_GARBAGE_PERCENT`] applies instead if
+/// rows were deleted in order to free space.
 const BLOB_GARBAGE_PERCENT: u64 = 20;
 const URGENT_BLOB_GARBAGE_PERCENT: u64 = 5;
-/// The blob files of one round. Every table file refers to them and is rewritten, so a round also takes twice as many
-/// bytes as the table files have. One compaction then copies at most this much, or about twice its input.
+/// The total size of the blob files that one round empties. A round also rewrites the table files, which all refer to
+/// these blob files. To justify that cost, it may empty up to twice the size of the table files if that is more. One
+/// compaction then copies at most this much, or about twice its input.
 const ROUND_BYTES: u64 = 512 << 20;
 /// A table file in which this percentage of the entries are tombstones is from a purge. Short workflows also leave many
 /// tombstones, which the usual compactions remove.
 const PURGE_FILE_PERCENT: u64 = 80;
-/// The store is compacted once a purge has deleted this percentage of its rows, or the second if the purge has ended.
+/// The store is compacted once a purge has deleted this percentage of its rows. [`ENDED_PURGE_PERCENT`] applies instead
+/// if the purge has ended.
 const PURGED_PERCENT: u64 = 25;
 const ENDED_PURGE_PERCENT: u64 = 2;
-/// A purge whose tombstones grow by less than this share has ended, although runs keep expiring.
+/// A purge counts as advancing only if its tombstones change by more than their number divided by this. So the few runs
+/// that keep expiring do not prolong it.
 const TRICKLE_DIVISOR: u64 = 500;
 /// The stored size of a row, for when RocksDB knows the entries of no file.
 const USUAL_ENTRY_BYTES: u64 = 45;
@@ -30,7 +36,7 @@ const USUAL_ENTRY_BYTES: u64 = 45;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Sizes {
     pub tables: u64,
-    /// Including their garbage.
+    /// The blob files, including their garbage.
     pub blobs: u64,
     pub blob_garbage: u64,
     pub free: u64,
@@ -39,7 +45,7 @@ pub(super) struct Sizes {
 /// The blob files that compactions empty.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Round {
-    /// How many of the oldest.
+    /// How many files are emptied, counted from the oldest.
     pub files: usize,
     /// Whether RocksDB starts compactions for this purpose.
     pub is_forced: bool,
@@ -66,12 +72,14 @@ impl Sizes {
         if self.blob_garbage == 0 || (self.blob_garbage * 100 < self.blobs * percent && !is_needed) {
             return Round::default();
         }
+        // The live values are copied before their files are freed, so use at most a quarter of the free space.
         let mut room = ROUND_BYTES.max(2 * self.tables).min(self.free / 4);
         let fitting = files().into_iter().map_while(|bytes| {
             room = room.checked_sub(bytes)?;
             Some(())
         });
-        // Otherwise the round waits for the compactions that happen anyway.
+        // Force compactions only if space is short, or if the garbage is large compared with the table files that they
+        // would rewrite. Otherwise the round waits for the compactions that happen anyway.
         let is_forced = is_needed || self.blob_garbage * 100 >= self.tables * percent;
         Round {
             files: fitting.count(),
@@ -103,7 +111,7 @@ pub(super) fn purged(tables: impl Iterator<Item = Table>) -> (u64, u64) {
     )
 }
 
-/// Returns whether a purge has advanced since it had left `before` tombstones.
+/// Returns whether a purge has advanced, given its earlier and its current number of tombstones.
 pub(super) fn has_advanced(before: u64, tombstones: u64) -> bool {
     tombstones.abs_diff(before) > before / TRICKLE_DIVISOR
 }

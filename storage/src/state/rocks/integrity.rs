@@ -1,4 +1,4 @@
-//! Integrity checks that RocksDB does not perform itself.
+//! Integrity checks that RocksDB does not perform itself. `rocks.rs` runs them when it opens the store.
 //!
 //! # Contract
 //! RocksDB treats a missing `CURRENT` file as a new store, and a partly zeroed or truncated `MANIFEST` as a torn write.
@@ -45,7 +45,8 @@ pub(super) fn check_foreign_files(directory: &Path) -> Result<()> {
         let Some((number, extension)) = name.split_once('.') else {
             return false;
         };
-        // The store's write-ahead logs are always empty, so a non-empty `20240131.log` must be foreign.
+        // The store does not use RocksDB's write-ahead log, so its `.log` files are always empty, and a non-empty
+        // `20240131.log` must be foreign.
         let is_dated_log =
             || extension == "log" && number.len() >= 8 && path.metadata().is_ok_and(|file| file.len() > 0);
         let is_claimed = number.parse::<u64>().is_ok() && !extension.contains('.');
@@ -118,7 +119,8 @@ impl ManifestWatermark {
         if more == 0 {
             return Ok(());
         }
-        // A compaction may have extended or replaced the manifest without syncing it yet.
+        // A compaction may have extended or replaced the manifest without syncing it yet. Sync it, so that the
+        // watermark never covers bytes that a crash could lose.
         file.sync_all()?;
         if known.bytes == 0 {
             File::open(directory)?.sync_all()?;
@@ -160,7 +162,8 @@ pub(super) fn check(directory: &Path) -> Result<bool> {
         }
         Err(error) => return Err(io_error(&current, &error)),
     };
-    // RocksDB looks for files with `access`, which ignores capabilities, and reports a denied file as missing.
+    // RocksDB looks for files with `access`, which ignores capabilities, and reports a denied file as missing. Make the
+    // same call here, to report the real cause.
     rustix::fs::access(&current, Access::EXISTS).map_err(|error| io_error(&current, &error.into()))?;
     if watermark.is_some_and(|watermark| manifest < watermark.manifest) {
         return Err(corrupt(

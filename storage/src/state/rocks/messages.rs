@@ -52,7 +52,7 @@ pub(super) fn file_in(text: &str) -> Option<&str> {
 fn classify_text(kind: &ErrorKind, text: String) -> Error {
     match kind {
         _ if SPACE_ERRORS.iter().any(|cause| text.contains(cause)) => Error::Full(text),
-        // RocksDB reports a table that it cannot open as a corrupt manifest.
+        // RocksDB reports a table that it cannot open as a corrupt manifest, so remove that claim from the text.
         _ if ACCESS_ERRORS.iter().any(|cause| text.contains(cause)) => Error::Io(
             text.split(" The file ")
                 .next()

@@ -1,5 +1,8 @@
 //! Frees the disk space of deleted rows in the background, and keeps compactions within the free space.
 //!
+//! A *purge* here is a deletion of many rows, for example by retention. A *view* is a reader's RocksDB snapshot. A
+//! *round* is the set of the oldest blob files that compactions currently empty.
+//!
 //! # Contract
 //! This module only runs compactions, so it changes no row and blocks no write. Compacting a range frees its table
 //! files. A blob file holds the large values of all slots, so it is freed only when the other values have been copied
@@ -7,8 +10,8 @@
 //!
 //! A compaction that fills the disk stops the store. So RocksDB's own compactions copy only as many blob files as fit,
 //! and are suspended while there is no space even for their table files. RocksDB's automatic flushes are suspended too,
-//! starting with the next memtable. Otherwise a node that starts on a full disk would replay its log, and fail at the
-//! same flush after every restart.
+//! starting with the next memtable. If they were not, a node that starts on a full disk would replay its log, and fail
+//! at the same flush after every restart.
 //!
 //! A marker file exists while requested compactions are unfinished. It does not list their ranges, so if the marker is
 //! found after a restart, all keys are compacted.
@@ -126,7 +129,7 @@ struct Worker {
 struct Purge {
     table_bytes: u64,
     percent: u64,
-    /// Their number when the purge last advanced, and that time.
+    /// The number of tombstones when the purge last advanced, and that time.
     tombstones: u64,
     since: Instant,
 }
@@ -153,10 +156,10 @@ impl Worker {
             let has_room = free > unflushed + compaction_bytes(&self.db, &self.options);
             if has_room && !waiting.is_empty() {
                 if self.is_on_disk {
-                    // A full disk, which may refuse even this file, is no reason not to free space.
+                    // Ignore a failure. A full disk may refuse even an empty file, and then freeing space matters most.
                     drop(fs::write(&marker, []));
                 }
-                // These come first.
+                // Requested ranges are compacted before the rest of a purge, because `parts` is consumed from its end.
                 let due = self.take_due(&mut waiting);
                 parts.retain(|part| !due.contains(part));
                 parts.extend(due);
@@ -178,9 +181,11 @@ impl Worker {
         }
     }
 
-    /// Removes the deletions that no open view predates, because a compaction keeps the rows that a view can see.
+    /// Takes from `waiting` the deletions that no open view predates, and returns their ranges. The others must wait,
+    /// because a compaction keeps the rows that a view can see.
     fn take_due(&self, waiting: &mut Vec<Deletion>) -> Vec<KeyRange> {
         let oldest_view = self.property(c"rocksdb.oldest-snapshot-sequence");
+        // RocksDB reports the sequence number 0 if no view is open.
         let due = waiting.extract_if(.., |(_, deleted)| oldest_view == 0 || oldest_view >= *deleted);
         let ranges: Vec<KeyRange> = due.map(|(range, _)| range).collect();
         if ranges.contains(&KeyRange::all()) {
@@ -196,7 +201,7 @@ impl Worker {
 
     fn is_purge_due(&mut self) -> bool {
         let table_bytes = self.property(c"rocksdb.live-sst-files-size");
-        // Listing thousands of files takes milliseconds.
+        // Listing thousands of files takes milliseconds, so do it only if their total size has changed.
         if std::mem::replace(&mut self.purge.table_bytes, table_bytes) != table_bytes {
             let tables = self.db.live_files().unwrap_or_default().into_iter();
             let (tombstones, percent) = garbage::purged(tables.map(|file| Table {
@@ -247,7 +252,7 @@ impl Worker {
         }
     }
 
-    /// Has RocksDB empty the blob files of the current round. Returns whether it starts compactions for them.
+    /// Makes RocksDB empty the blob files of the current round. Returns whether it starts compactions for them.
     fn collect_blobs(&mut self, free: u64, is_urgent: bool) -> bool {
         let sizes = Sizes {
             tables: self.property(c"rocksdb.live-sst-files-size"),
@@ -266,16 +271,19 @@ impl Worker {
 
     /// Expresses a round in RocksDB's terms, for a store with `count` blob files.
     fn set_round(&mut self, round: Round, count: u64) {
-        // RocksDB takes a share of the files and rounds it down.
+        // RocksDB takes a share of the files and rounds it down, so add half a file. Keep the current share if it gives
+        // the same number of files.
         let files_at = |share: f64| (share * count as f64) as usize;
         let share = match round.files {
             0 => 0.0,
             files if files == files_at(self.blob_options.0) => self.blob_options.0,
             files => ((files as f64 + 0.5) / count as f64).min(1.0),
         };
-        // The oldest files may have no garbage themselves. A round of all files ends by itself once none is left.
+        // The oldest files may have no garbage themselves, so a threshold of 0 forces the compactions regardless. A
+        // round of all files gets a threshold just above 0, so that it ends by itself once no garbage is left.
         let threshold = (round.is_forced && round.files > 0).then_some(if share < 1.0 { 0.0 } else { 0.001 });
-        // Each change writes an options file. RocksDB applies it even if that fails, and the file is never read.
+        // Set the options only if they have changed, because each call writes an options file. RocksDB applies the
+        // options even if that write fails, and the file is never read.
         if std::mem::replace(&mut self.blob_options, (share, threshold)) != (share, threshold) {
             drop(self.db.set_options(&[
                 ("blob_garbage_collection_age_cutoff", &share.to_string()),
@@ -289,7 +297,7 @@ impl Worker {
 
     /// Compacts `range`. RocksDB reports a failure to the next write or flush.
     fn compact(&mut self, range: &KeyRange) {
-        // This thread cannot end the round while it waits.
+        // End the current round first, because this thread cannot do so while it waits for the compaction.
         self.set_round(Round::default(), 0);
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);

@@ -1,8 +1,8 @@
 //! The compaction throttle, which raises the level-0 compaction trigger under heavy write load.
 //!
 //! Every level-0 file contains rows of all slots, so each compaction rewrites the entire next level. Compacting more
-//! files together therefore reduces write amplification. However, a visibility query has to seek in every level-0
-//! file. The throttle lets files accumulate under heavy load and has them compacted a few seconds after it ends.
+//! files together therefore reduces write amplification. However, a visibility query has to seek in every level-0 file.
+//! The throttle lets files accumulate under heavy load and has them compacted a few seconds after that load ends.
 //!
 //! RocksDB stops all writes while level 0 has too many files. The files of a snapshot may go there, and compacting
 //! them can take minutes, so the throttle raises that limit by their number until they are gone.
@@ -29,14 +29,15 @@ pub(super) const L0_TRIGGER_BUSY: i32 = 32;
 /// while a large compaction runs.
 pub(super) const L0_SLOWDOWN: i32 = 2 * L0_TRIGGER_BUSY;
 pub(super) const L0_STOP: i32 = 3 * L0_TRIGGER_BUSY;
-/// The pressure rises from this many level-0 files, and from these bytes that compactions have yet to rewrite.
+/// The pressure begins to rise at this many level-0 files, or at this many bytes that compactions have yet to rewrite.
 const L0_PRESSURE: u64 = 40;
 const PENDING_BYTES_PRESSURE: u64 = 16 << 30;
 /// RocksDB's default for slowing writes.
 const PENDING_BYTES_SLOWDOWN: u64 = 64 << 30;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The load is heavy if this many rows are written per CPU core in one sample interval. That is equivalent to about 700
-/// workflow starts. Rows count before they are coalesced, because the store is flushed as the Raft log grows.
+/// workflow starts. Rows are counted before the write buffer reduces them to their net effect, because the store is
+/// flushed as the Raft log grows.
 const BUSY_ROWS: u64 = 8_000;
 /// Consecutive quiet samples after which heavy load has ended. Long enough to span an election.
 const COOLDOWN_SAMPLES: u32 = 3;
@@ -60,7 +61,8 @@ impl CompactionThrottle {
             written: 0,
             busy_for: 0,
         };
-        // The last process may have ended just after an ingest.
+        // The last process may have ended just after ingesting a snapshot, so exempt any level-0 files above the
+        // highest compaction trigger.
         let exempt = Arc::new(Mutex::new(0));
         set_exempt(
             &db,

@@ -32,7 +32,8 @@ impl RocksOptions {
             memtable_bytes: 64 << 20,
             cache_bytes: 128 << 20,
             open_files_max: 16_384,
-            // Two compactions even on a small machine, so that level 0 never waits for a lower one.
+            // At least 3 jobs allow a flush and two compactions even on a small machine, so that compacting level 0
+            // never waits for the compaction of another level.
             background_jobs: i32::try_from(cores / 2 + 2).unwrap_or(i32::MAX).clamp(3, 16),
             snapshot_file_bytes: snapshot::FILE_BYTES,
         }
@@ -60,7 +61,8 @@ impl RocksOptions {
         (self.memtable_bytes as u64 * 4).clamp(16 << 20, LEVEL_BASE_BYTES_MAX)
     }
 
-    /// Returns the size at which a write buffer is drained. At the maximum, it holds about 1,000 short workflows.
+    /// Returns the size at which a write buffer (`buffer.rs`) is written to RocksDB. At the maximum, a buffer holds
+    /// about 1,000 short workflows.
     pub(super) fn buffer_bytes(&self) -> usize {
         (self.memtable_bytes / 10).min(4 << 20)
     }
@@ -105,7 +107,9 @@ pub(super) fn cache(bytes: usize) -> Cache {
 pub(super) fn flush_triggers(options: &RocksOptions, flushes: bool) -> [(&'static str, String); 3] {
     // There are two memtables, so that writes continue while one is being flushed, and also two write buffers.
     let bytes = (options.memtable_bytes / 2 - options.buffer_bytes()).max(1 << 20);
-    // Range tombstones slow down every read. The size of the filter is a share of the memtable's limit.
+    // Range tombstones slow down every read. So a memtable is flushed once it has 256 of them. Without flushes, the
+    // size limit is set out of reach and the limit on tombstones is off. So is the bloom filter, whose size is a share
+    // of the size limit.
     let (bytes, range_deletions, filter_share) = if flushes { (bytes, 256, 0.02) } else { (4 << 30, 0, 0.0) };
     [
         ("write_buffer_size", bytes.to_string()),
@@ -130,7 +134,8 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache, flushes: bool) -> Res
     ))?;
     set_merges(&mut tuned);
     tuned.set_paranoid_checks(true);
-    // Build bloom filters on owner prefixes, because most files contain no rows of a given entity.
+    // Build bloom filters on the key prefix that identifies a row's run or entity (its *owner*), because most files
+    // contain no rows of a given entity.
     let is_owned = |key: &[u8]| keys::owner(key).is_some();
     tuned.set_prefix_extractor(SliceTransform::create(
         "bristlecone.owner",
@@ -155,7 +160,7 @@ pub(super) fn tuned(options: &RocksOptions, cache: &Cache, flushes: bool) -> Res
     tuned.set_enable_blob_files(true);
     tuned.set_min_blob_size(BLOB_BYTES_MIN);
     tuned.set_blob_compression_type(DBCompressionType::Lz4);
-    // Compactions copy no blobs until `reclaim.rs` has measured enough garbage.
+    // With a cutoff of 0, compactions copy no blobs. `reclaim.rs` raises it once enough of the blobs are deleted.
     tuned.set_enable_blob_gc(true);
     tuned.set_blob_gc_age_cutoff(0.0);
     tuned.set_blob_cache(cache);
@@ -195,7 +200,8 @@ fn table(cache: &Cache) -> BlockBasedOptions {
     table.set_cache_index_and_filter_blocks(true);
     table.set_cache_index_and_filter_blocks_with_high_priority(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    // Those of a large store do not fit into the cache. In partitions, a miss reads 4 KiB instead of half a megabyte.
+    // The indexes and filters of a large store do not fit into the cache, so partition them. A miss then reads 4 KiB
+    // instead of half a megabyte.
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
     table.set_pin_top_level_index_and_filter(true);

@@ -53,7 +53,8 @@ struct Buffers {
     active: SharedBuffer,
     /// The buffer that is being drained, and RocksDB's sequence number before the drain.
     frozen: Option<(SharedBuffer, u64)>,
-    /// The buffers that have been frozen, with their sizes. A view keeps them in memory after their drain.
+    /// The buffers that have been frozen, with their sizes. A reader's [`Overlay`] can keep them in memory after they
+    /// have been written to RocksDB.
     retired: Vec<(Weak<RwLock<Buffer>>, usize)>,
 }
 
@@ -155,7 +156,7 @@ impl BufferedWriter {
         Arc::clone(&self.written_rows)
     }
 
-    /// Returns the size of the buffered writes, including drained ones that views have pinned.
+    /// Returns the size of the buffered writes, including drained ones that readers still keep in memory.
     pub fn bytes_len(&self) -> usize {
         let buffers = self.shared.buffers.lock();
         let pinned = buffers.retired.iter().filter(|(buffer, _)| buffer.strong_count() > 0);
@@ -209,8 +210,10 @@ impl Shared {
     }
 }
 
-/// Leaves room for the writes that arrive before the thread has woken up.
+/// Creates an empty buffer for writes that are drained at `drained_bytes`.
 fn new_buffer(drained_bytes: usize) -> SharedBuffer {
+    // Reserve a quarter more for the writes that arrive before the thread has woken up, so that the buffer rarely has
+    // to grow.
     Arc::new(RwLock::new(Buffer::with_capacity(drained_bytes + drained_bytes / 4)))
 }
 
@@ -218,6 +221,7 @@ fn new_buffer(drained_bytes: usize) -> SharedBuffer {
 fn write<'a>(db: &DB, ops: impl Iterator<Item = Op<'a>>, bytes: usize) -> Result<(), Error> {
     /// Length of the sequence number and count that start a RocksDB `WriteBatch`.
     const HEADER_BYTES: usize = 12;
+    // Reserve an extra sixteenth, so that the batch rarely has to grow.
     let mut joined = WriteBatch::with_capacity_bytes(HEADER_BYTES + bytes + bytes / 16);
     for op in ops {
         match op {

@@ -1,4 +1,5 @@
-//! Selects a page of a namespace's limits: first those of workflow types, then those of task queues, each by name.
+//! Selects a page of a namespace's concurrency limits. The limits of workflow types come first, then the limits of task
+//! queues, each in order of name.
 
 use bristlecone_engine::metadata::concurrency::ConcurrencyLimits;
 use bristlecone_machine::start_queue;
@@ -13,7 +14,8 @@ const LIMIT_BYTES: usize = 512;
 /// The memory of a fairness key and its encoding, at the greatest length.
 const KEY_BYTES: usize = 192;
 
-/// The first byte of a page token, in the order of the list. The last name of the previous page follows.
+/// The first byte of a page token: the kind of the last limit on the previous page. The values increase in the order of
+/// the list. The rest of the token is that limit's name.
 const WORKFLOW_TYPE: u8 = 1;
 const TASK_QUEUE: u8 = 2;
 

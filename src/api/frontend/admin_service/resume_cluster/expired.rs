@@ -20,7 +20,8 @@ use tokio::time::Instant;
 use super::super::retention::find_loss;
 use super::{Admin, Result};
 
-/// The time for all counts: if they can refuse the resume, and if they are only reported.
+/// The time for all counts together. `CHECK_TIME` applies if the result can refuse the resume, and `REPORT_TIME` if it
+/// is only reported.
 const CHECK_TIME: Duration = Duration::from_secs(20);
 const REPORT_TIME: Duration = Duration::from_secs(2);
 /// The most namespaces that are named. With the limit on each line, this keeps a refusal within gRPC's headers.
@@ -66,7 +67,8 @@ pub(super) async fn check(
         if periods.is_empty() {
             continue;
         }
-        // A shortened retention that took effect during the stop deletes far more than the stop's length suggests.
+        // A shortened retention that took effect during the stop deletes far more than the stop's length suggests, so
+        // such a stop counts as long too.
         let is_long = is_long_stop(now.saturating_sub(since), &periods) || periods != periods_at(entry, since);
         let needs_consent = is_long && !request.delete_expired;
         let limit = deadline.min(began + if needs_consent { CHECK_TIME } else { REPORT_TIME });

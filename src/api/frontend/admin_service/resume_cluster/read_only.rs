@@ -1,4 +1,5 @@
-//! Tells standbys that a read-only hold ends, before the cluster accepts a write.
+//! Tells standbys that a read-only hold ends, before the cluster accepts a write. A *standby* follows this cluster's
+//! backups, so restore points are the only way to tell it.
 //!
 //! # Contract
 //! `standby promote --switchover` assumes that a restore point with `read_only_since` contains every write of the
@@ -17,11 +18,11 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Admin, Result, newest_point};
 
-/// Three point intervals, by default.
+/// The longest wait for the new restore point. It is three times the default interval between points.
 const POINT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits for a point that does not promise every write. Returns a note if none is stored in time.
+/// Waits for a restore point without `read_only_since`. Returns a note for the operator if none is stored in time.
 ///
 /// # Errors
 /// The metadata cannot be changed.
@@ -38,7 +39,9 @@ pub(super) async fn announce_end(admin: &Admin, view: &MetaView, deadline: Insta
     let Some((hold, target)) = hold.zip(view.backup.target.as_ref()) else {
         return Ok(None);
     };
-    // A point from before the hold does not count, because one with the promise may still be on its way to the store.
+    // Clear `is_fenced`, so that new points no longer get `read_only_since`, and accept only a point that includes this
+    // change. An older point without the field does not count, because a later point with the field may still be on its
+    // way to the store.
     let mut index = 0;
     if hold.is_fenced {
         index = admin
@@ -71,7 +74,7 @@ pub(super) async fn announce_end(admin: &Admin, view: &MetaView, deadline: Insta
     }))
 }
 
-/// Returns whether the newest point has the metadata up to `index`, and does not promise every write.
+/// Returns whether the newest point has the metadata up to `index`, and has no `read_only_since`.
 async fn is_announced(admin: &Admin, repository: &Repository, index: u64) -> std::result::Result<bool, Error> {
     let point = repository.read_point(&newest_point(admin, repository).await?).await?;
     let has_index =

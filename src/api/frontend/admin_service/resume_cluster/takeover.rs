@@ -2,7 +2,9 @@
 //! other cluster.
 //!
 //! The record is stored among the backups of the replaced cluster, whose nodes stop running workflows when they see it.
-//! The cluster that wrote the record is the replaced cluster's *successor*.
+//! The cluster that wrote the record is the replaced cluster's *successor*. The *source* is the cluster whose backup
+//! this cluster was restored from. A *rival* is another successor that may be running the same workflows. The *lineage*
+//! is the set of takeover records that were found in the backup stores.
 //!
 //! # Contract
 //! Only a request that names the other cluster, or a successor of it, writes a record or undoes one. The record is
@@ -33,7 +35,7 @@ use super::{Admin, Result};
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Intent<'a> {
     None,
-    /// The operator has declined a takeover, and any that is unfinished.
+    /// The operator has passed `--no-take-over`, which also cancels any takeover record that is not written yet.
     Decline,
     /// This cluster replaces the source of its restore, and the source's successor if the request names one.
     TakeOver(&'a Restore),
@@ -50,7 +52,7 @@ pub(super) struct Resume<'a> {
     pub deadline: Instant,
 }
 
-/// Checks the request's choice.
+/// Returns the effect that the request's `--take-over`, `--no-take-over` and `--force` ask for.
 ///
 /// # Errors
 /// `FAILED_PRECONDITION` if it names the wrong cluster, or a choice is missing.
@@ -118,7 +120,7 @@ pub(super) fn intent<'a>(view: &'a MetaView, request: &ResumeClusterRequest, lin
 /// Checks that no successor runs these workflows, apart from this cluster and the `named` one.
 ///
 /// # Errors
-/// `FAILED_PRECONDITION`, with the flags that stop it.
+/// `FAILED_PRECONDITION` if there is such a successor. The message has the flags that stop it.
 pub(super) fn refuse_rivals(view: &MetaView, lineage: &Lineage, named: &str) -> Result<()> {
     rivals(view, lineage).into_iter().find(|rival| *rival != named).map_or(Ok(()), |rival| {
         Err(reply::failed_precondition(format!(
@@ -129,7 +131,8 @@ pub(super) fn refuse_rivals(view: &MetaView, lineage: &Lineage, named: &str) -> 
 }
 
 impl Resume<'_> {
-    /// Returns whether a takeover was requested and its records are stored.
+    /// Writes or undoes the takeover records for `intent`. Returns whether a takeover was requested and its records are
+    /// stored.
     ///
     /// # Errors
     /// The metadata cannot be changed, or a further successor must be named.
@@ -175,7 +178,9 @@ impl Resume<'_> {
             notes.extend(self.list_again(intent).await?);
         }
 
-        // Unless it is read-only, the other cluster may be running unseen: an idle one stores no points.
+        // Wait one and a half of the intervals at which a cluster checks for takeover records, so that the other
+        // cluster has stopped before this one resumes. Unless it is read-only, the other cluster may be running unseen,
+        // because an idle cluster stores no points.
         let is_read_only = matches!(intent, Intent::TakeOver(restore) if restore.read_only_since.is_some());
         if is_stored && view.is_held() && (self.request.force || !is_read_only) {
             sleep(admin.backup.takeover_interval() * 3 / 2).await;
@@ -186,12 +191,13 @@ impl Resume<'_> {
         Ok(is_stored && !has_failed)
     }
 
-    /// Returns the records that must be stored, and those for the source's former destinations. These only tell the
-    /// standbys there of this takeover, so they are tried once.
+    /// Returns the records that must be stored, and the optional records for the source's former backup destinations.
+    /// The optional records only inform the standbys that follow those destinations, so they are tried only once.
     fn records_to_take_over(&self, restore: &Restore) -> (Vec<UnwrittenTakeover>, Vec<UnwrittenTakeover>) {
         let state = &self.view.backup;
         let named = &self.request.take_over;
-        // The restore may have read a copy of the backups, at which the source does not look.
+        // The restore may have read a copy of the backups, which the source does not check for records. So also write
+        // to the destination of the source's own schedule.
         let own = state
             .inherited
             .iter()
@@ -215,7 +221,8 @@ impl Resume<'_> {
         (required, state.source_uris.iter().filter(is_other).map(at).collect())
     }
 
-    /// Returns records for the named cluster, and for those whose takeovers are undone with it.
+    /// Returns the records that stop the named cluster, and any other successor whose takeover of this cluster is
+    /// undone at the same time.
     fn records_to_take_back(&self) -> Vec<UnwrittenTakeover> {
         let state = &self.view.backup;
         let named = &self.request.take_over;
@@ -240,7 +247,7 @@ impl Resume<'_> {
         records
     }
 
-    /// Returns a record for each store in which that cluster is known as a successor.
+    /// Returns a record that stops cluster `id`, for each store whose records already mention that cluster.
     fn records_for_successor(&self, id: &str, point_id: &str) -> Vec<UnwrittenTakeover> {
         let record = Some(self.admin.backup.new_takeover(id, point_id));
         let concerns = |listed: &&ListedTakeover| listed.name.successor_id == id || listed.replaced_id == id;
@@ -260,7 +267,8 @@ impl Resume<'_> {
             .collect()
     }
 
-    /// Stores a record. If that fails, it leaves the record to the nodes, and returns a note.
+    /// Stores a record. If that fails, the record stays in the metadata, so that the nodes write it later, and this
+    /// returns a note for the operator.
     async fn store(&self, takeover: &UnwrittenTakeover) -> Result<Option<String>> {
         if self.is_repeated(takeover) {
             return Ok(None);
@@ -276,7 +284,8 @@ impl Resume<'_> {
         let takeover = earlier.unwrap_or(takeover);
         self.change(change::Kind::AddTakeover(takeover.clone())).await?;
         match self.admin.backup.write_takeover(takeover).await {
-            // This cluster has run without the record, so the nodes must still report any other that has.
+            // This cluster has already run without the record. Keep the entry in the metadata, so that the nodes still
+            // report any other successor that has run in the meantime.
             Ok(()) if earlier.is_some() && !self.view.is_held() => Ok(None),
             Ok(()) => self
                 .change(change::Kind::RemoveTakeover(takeover.clone()))
@@ -290,7 +299,7 @@ impl Resume<'_> {
         }
     }
 
-    /// Returns whether a command that has resumed this cluster has stored such a record.
+    /// Returns whether this cluster is already running, and an earlier command has stored the same record.
     fn is_repeated(&self, takeover: &UnwrittenTakeover) -> bool {
         let own = self.lineage.written_by(&self.view.cluster.cluster_id);
         !self.view.is_held()
@@ -299,8 +308,8 @@ impl Resume<'_> {
                 .any(|listed| listed.uri == takeover.uri && listed.replaced_id == replaced_id(takeover))
     }
 
-    /// Fails if there is a further successor. If this cluster runs already, it returns a note instead. It also returns
-    /// one for each store that has begun to fail.
+    /// Lists the records again, and fails if there is a further successor. If this cluster is already running, returns
+    /// a note instead of failing. Also returns a note for each store that has begun to fail since the first listing.
     async fn list_again(&self, intent: Intent<'_>) -> Result<Vec<String>> {
         if planted!(RivalSuccessorIgnored) {
             return Ok(Vec::new());
@@ -316,7 +325,8 @@ impl Resume<'_> {
         match intent {
             _ if !self.view.is_held() => Ok([lineage.warnings(), vec![rejection.message]].concat()),
             Intent::TakeOver(restore) if restore.source_cluster_id == *named && restore.resumed.is_none() => {
-                // The two were resumed at the same time. This one stays held, so it is not a successor.
+                // Both clusters were resumed at the same time. This cluster stays held, so it is not a successor, and
+                // deletes its own records.
                 let mut own = lineage.written_by(&self.view.cluster.cluster_id);
                 own.retain(|record| record.replaced_id == *named);
                 self.admin.backup.delete_takeovers(own).await;
@@ -328,7 +338,8 @@ impl Resume<'_> {
         }
     }
 
-    /// Undoes takeovers of this cluster. An operator's hold takes their place, whose end begins a grace period.
+    /// Undoes takeovers of this cluster. It first sets an operator's hold, so that the cluster stays held until the
+    /// resume ends that hold in the usual way, which begins a grace period.
     async fn undo(&self) -> Result<()> {
         let Self { admin, lineage, .. } = self;
         let undone = self.undone();
@@ -339,7 +350,8 @@ impl Resume<'_> {
         for takeover in &undone {
             self.change(change::Kind::UndoTakeover(takeover.id.clone())).await?;
         }
-        // The store may forbid deletions, but the metadata already overrules the records.
+        // Deleting the records may fail, because the store may forbid deletions. That is harmless: the metadata already
+        // marks them as undone.
         let listed = Vec::from_iter(
             lineage
                 .records
@@ -358,7 +370,8 @@ impl Resume<'_> {
             })
     }
 
-    /// Returns the takeovers of this cluster whose successors the request names, or finds replaced.
+    /// Returns the takeovers of this cluster that are still in force, and whose successor is either named in the
+    /// request or has itself been replaced.
     fn undone(&self) -> Vec<&Takeover> {
         let is_stopped = |id: &String| *id == self.request.take_over || self.lineage.replaced_by(id).is_some();
         let in_force = self
@@ -387,7 +400,8 @@ impl Resume<'_> {
 
 /// Returns the other successors that may run these workflows, except those that an earlier command has named.
 fn rivals<'a>(view: &MetaView, lineage: &'a Lineage) -> BTreeSet<&'a str> {
-    // The source may have been a successor itself. The first resume checks the source separately, in `check_source`.
+    // The source may have been a successor itself, but does not count as a rival: the first resume checks the source
+    // separately, in `check_source`.
     let source = view
         .cluster
         .restore

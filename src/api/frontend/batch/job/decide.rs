@@ -1,4 +1,5 @@
-//! The workflow logic of a batch job: schedules the job's activity and finishes with its result.
+//! The workflow logic of a batch job: schedules the job's activity and finishes with its result. `worker.rs` calls it
+//! for each workflow task, in place of an SDK's workflow code.
 
 use crate::frontend::batch::progress::{Progress, Stats, json, read};
 use crate::frontend::batch::workflow::{STATS_MEMO, WORKFLOW_TYPE};

@@ -11,8 +11,8 @@
 //! offered. The activity scans the matching executions in order of workflow id, one page at a time. It saves each page
 //! in a heartbeat before processing it. Every second, it saves which executions of the page are still unprocessed.
 //!
-//! A run may change between the scan and its turn. So each operation carries the job's filter, and the run's shard
-//! checks it in the step that applies the operation (`src/engine/shard/actor/decide/batch.rs`).
+//! A run may change between the scan and its operation. So each operation carries the job's filter, and the run's
+//! shard checks it in the step that applies the operation (`src/engine/shard/actor/decide/batch.rs`).
 //!
 //! | Crash of | What survives | Recovery |
 //! | --- | --- | --- |

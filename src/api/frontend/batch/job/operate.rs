@@ -1,4 +1,6 @@
-//! Applies a job's operation to one execution.
+//! Applies a batch job's operation to one execution, by calling the handler of the corresponding RPC. `run.rs` calls it
+//! for each execution of the job. A run's *successors* are the later runs of its workflow, such as after a
+//! continue-as-new.
 
 use std::time::Duration;
 
@@ -30,7 +32,8 @@ use bristlecone_engine::routing::only_if;
 use super::reset;
 use super::targets::Targets;
 
-/// A retry of a reset may choose a later point and begin again, so one attempt should suffice for the longest history.
+/// The timeout of one reset. It is long enough for the longest history, because a retry may choose a later reset point
+/// and begin again.
 const RESET_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Why an operation failed.
@@ -172,8 +175,8 @@ impl Executor<'_> {
                     identity: operation.identity.clone(),
                 };
                 match api::update_workflow_execution_options::handle(frontend, call, update).await {
-                    // The override names a version that does not include the workflow's task queue, or no version at
-                    // all.
+                    // The versioning override names a version that does not exist or does not include the workflow's
+                    // task queue, so a retry would fail too.
                     Err(rejection) if rejection.code == code::FAILED_PRECONDITION => {
                         return Err(OperationError::Permanent(rejection.message));
                     }

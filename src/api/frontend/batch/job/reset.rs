@@ -1,4 +1,4 @@
-//! Finds the event to which a batch reset rewinds an execution.
+//! Finds the event to which a batch reset rewinds an execution. `operate.rs` then resets the run to that event.
 
 use bristlecone_proto::Message;
 use bristlecone_proto::entity::HistoryHead;
@@ -77,7 +77,8 @@ pub async fn point(
 }
 
 /// Returns the id of the first or last `WorkflowTaskCompleted` event. If there is none, returns the id that follows the
-/// first `WorkflowTaskScheduled` event.
+/// first `WorkflowTaskScheduled` event. Unless `activity_type` is empty, only a workflow task that scheduled an
+/// activity of that type counts.
 async fn find_workflow_task(
     frontend: &Frontend,
     namespace: &str,

@@ -1,4 +1,6 @@
-//! A job's activity: pages through the executions and processes them with bounded concurrency.
+//! The activity of a batch job: pages through the job's executions, and applies the operation to them with bounded
+//! concurrency. `worker.rs` calls it for each activity task. Progress is saved in the activity's heartbeats, so a later
+//! attempt resumes from there.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -30,7 +32,7 @@ use super::targets::Targets;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of retries for one execution.
 const RETRIES_MAX: u32 = 50;
-/// The pauses of an operation during an election or overload.
+/// The pauses between the retries of an operation during an election or overload.
 const OPERATION_RETRY: RetryPolicy =
     RetryPolicy::exponential("batch_operation", Duration::from_millis(20), Duration::from_millis(500));
 const HEARTBEAT_RETRY: RetryPolicy =
@@ -72,7 +74,8 @@ pub async fn run(frontend: &Frontend, namespace: &str, task: &PollActivityTaskQu
         Ok(entry) => entry,
         Err(rejection) => return AttemptOutcome::Failed(rejection),
     };
-    // The time at which the job's activity was first scheduled is the same in all of its attempts.
+    // The value of `NOW()` in the query must be the same in all attempts. Use the time of the job's plan, or else the
+    // time at which the job's activity was first scheduled.
     let started = task.scheduled_time.as_ref().map_or(0, bristlecone_proto::time::nanos);
     let now = plan.as_ref().map_or(started, |plan| plan.now);
     let filter = match request::filter(&request, &entry.record.search_attributes, now) {
@@ -142,7 +145,7 @@ impl Run<'_> {
     async fn process_all(&self) -> Result<Progress, AttemptOutcome> {
         let known: Option<Progress> = read(self.task.heartbeat_details.as_ref());
         let mut progress = match known {
-            // An attempt that ended during the initial count saved only empty progress.
+            // An attempt that ended during the initial count saved only empty progress, so in that case begin again.
             Some(progress) if progress != Progress::default() => progress,
             _ => self
                 .with_heartbeats(&Progress::default(), self.targets.begin())
@@ -195,7 +198,8 @@ impl Run<'_> {
         let mut attempt = 0;
         let reason = loop {
             self.rate_limiter.acquire().await;
-            // A held cluster or a frozen namespace rejects the operation, which must not count as its failure.
+            // Wait while the cluster is held or the namespace is frozen (held, or deleted in a way that can be undone).
+            // The operation would be rejected, which must not count as a failure of this execution.
             let id = self.targets.namespace_id;
             drop(
                 self.frontend

@@ -1,9 +1,13 @@
-//! Finds the executions that a job operates on, page by page.
+//! Finds the executions that a batch job operates on, page by page, for `run.rs`. A job has a visibility query or a
+//! list of executions. It may also have a *plan*, which restricts it to the executions that a preview showed
+//! (`batch/plan.rs`). The scan goes through the slots in order, and ignores workflows that started after
+//! `started_until`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bristlecone_proto::Required;
 use bristlecone_proto::admin::BatchPlan;
 use bristlecone_proto::entity::{BatchCondition, Rejection};
 use bristlecone_proto::node::{ListPage, Scan, ScanPosition};
@@ -28,7 +32,8 @@ use tokio::time::Instant;
 const PAGE_EXECUTIONS: u32 = 50;
 /// How long a job waits for searches that it can begin without.
 const QUICK_SEARCH_TIME: Duration = Duration::from_secs(2);
-/// How long a job relies on what it has read about missing workers. Each read asks all shards and brokers.
+/// How long a job reuses its knowledge of which task queues have no workers, for a query that asks about them. Each
+/// lookup asks all shards and brokers.
 const WORKERS_AGE_MAX: Duration = Duration::from_millis(250);
 /// A filter that takes more memory is shortened for each run, because the shard's actor has to parse it.
 const CONDITION_BYTES_MAX: usize = 16 << 10;
@@ -149,7 +154,7 @@ impl Targets<'_> {
             slot,
             workflow_id,
             sort_key,
-        } = page.next.take().unwrap_or_default();
+        } = page.next.take().required("ListPage.next")?;
         cursor.slot = slot;
         cursor.workflow_id = workflow_id;
         cursor.sort_key = sort_key.to_vec();
@@ -163,7 +168,8 @@ impl Targets<'_> {
             Some(plan) => {
                 let count = cursor.planned_count.get_or_insert(0);
                 let fits = |run: &Visibility| {
-                    // A deletion also finds the runs that have followed a selected one since the preview.
+                    // A deletion also finds the later runs of a selected workflow that have started since the preview.
+                    // The preview did not count those runs, so they do not count here.
                     *count += i64::from(!self.deletes() || start_time(run) <= plan.started_until);
                     *count <= plan.count_max
                 };
@@ -173,7 +179,8 @@ impl Targets<'_> {
             }
         };
         if next.is_extrapolated {
-            // Runs are spread evenly over the slots. The slot of the cursor has been begun.
+            // Runs are spread evenly over the slots, so extrapolate from the slots scanned so far. The `+ 1` counts the
+            // cursor's own slot, whose scan has begun.
             let found = next.success_count + next.error_count + i64::try_from(next.pending.len()).unwrap_or(0);
             next.total_estimate = found * i64::from(SLOTS) / (i64::from(slot) + 1).min(SLOTS.into());
         }
@@ -239,7 +246,7 @@ impl Targets<'_> {
         })))
     }
 
-    /// Returns the job's filter, resolved with the workers that are present now.
+    /// Returns the job's filter, in which any condition about missing workers is replaced by what holds now.
     async fn current_filter(&self) -> Result<Option<Arc<Filter>>, Rejection> {
         let Some(filter) = &self.filter else { return Ok(None) };
         let mut known = self.resolved.lock().await;

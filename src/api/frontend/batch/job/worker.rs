@@ -1,4 +1,5 @@
-//! The internal workers, which poll a namespace's batch task queue while it has work.
+//! The server's own workers for batch jobs. Each polls one namespace's internal task queue while that queue has work,
+//! and runs the jobs' workflow tasks (`decide.rs`) and activities (`run.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -70,7 +71,8 @@ pub fn work(
                         frontend: &frontend,
                         namespace: &name,
                     };
-                    // A job that panics is retried on another node, so it must not crash this one. The panic hook logs it.
+                    // A job that panics is retried on another node, so it must not crash this node. The panic hook
+                    // logs the panic.
                     drop(std::panic::AssertUnwindSafe(worker.work()).catch_unwind().await);
                 }
                 // Tasks that were offered while the worker was exiting will be offered again.

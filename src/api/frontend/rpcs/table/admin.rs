@@ -1,4 +1,6 @@
-//! The RPCs of the admin service, which our CLI and the console call. The parent module describes the columns.
+//! The RPCs of the admin service, which our CLI and the console call. The parent module describes the columns. The
+//! number in `Execution` is the call's priority in the rate limits, where 0 is the most urgent. The number in
+//! `Reserved` is the memory in bytes that is charged for the response in advance.
 
 use bristlecone_proto::admin::*;
 use bristlecone_proto::migration::{

@@ -1,4 +1,5 @@
-//! The RPCs of the operator service. The parent module describes the columns.
+//! The RPCs of the operator service. The parent module describes the columns. The number in `Execution` is the call's
+//! priority in the rate limits, where 0 is the most urgent.
 
 use bristlecone_proto::temporal::api::operatorservice::v1::*;
 

@@ -1,4 +1,5 @@
-//! The calls that their transport serves itself, because they are streams or plain HTTP, or need no frontend.
+//! Declares the calls that their transport serves itself, because they are streams or plain HTTP, or need no frontend.
+//! Each *route* has a row, with some of the columns that the parent module describes.
 //!
 //! The JSON API and the console's `/console/rpc/NAME` are other ways to call an RPC, so they have no rows here.
 
@@ -27,7 +28,8 @@ pub struct Route {
     pub(in crate::frontend) while_held: WhileHeld,
 }
 
-/// The port of a [`Route`]. The HTTP ports have the methods and paths, with parameters in braces.
+/// The port of a [`Route`]. The variants for HTTP ports also have its HTTP method and its paths, with parameters in
+/// braces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Entrance {
     /// A unary call on the API port.
@@ -137,7 +139,7 @@ routes! {
     MARKDOWN = "console", "ParseMarkdown", Entrance::Console("POST", "/console/markdown");
         permission: Authenticated, audit: Never, response: Actual, quota: Operator, priority: Normal;
 
-    /// Metrics name every namespace. Concurrent scrapes share one response.
+    /// It needs a cluster-wide role, because the metrics name every namespace. Concurrent scrapes share one response.
     METRICS = "bristlecone.http", "GetMetrics", Entrance::Metrics("/metrics");
         permission: ClusterRead or METRICS, audit: Never, response: Actual, quota: Exempt, priority: Normal;
     LIVENESS = "bristlecone.http", "GetLiveness", Entrance::Metrics("/healthz");

@@ -1,4 +1,8 @@
 //! Checks that a run still matches the filter of a batch job, in the step that applies the job's operation to it.
+//!
+//! A *batch job* is one of Temporal's batch operations, and has nothing to do with the actor's batch of rows. The job
+//! finds its runs with a visibility query, and a run can change before the operation arrives. `step.rs` therefore makes
+//! this check before each step.
 
 use bristlecone_machine::{Entity, Run};
 use bristlecone_proto::entity::input::Kind;
@@ -15,7 +19,8 @@ pub(super) fn check_condition(entity: &Entity, input: &Input, meta: &MetaView) -
     let Some(condition) = &origin.batch_condition else {
         return Ok(());
     };
-    // The state machine reports a repeated operation as such. Staging changes nothing visible.
+    // Skip the check in two cases. The state machine itself reports an operation that this job has already applied.
+    // Staging a part of a reset's new run changes nothing visible.
     let is_repeated = entity
         .record
         .as_ref()
@@ -25,7 +30,8 @@ pub(super) fn check_condition(entity: &Entity, input: &Input, meta: &MetaView) -
     }
     let filter = Filter::from_text(&condition.filter).map_err(|_| reply::not_understood("filter"))?;
     let matches = |run: &Run| matches_run(&filter, entity, run, meta);
-    // The open run and the run that the input names are loaded, if they exist. Any other run can no longer change.
+    // The open run and the run that the input names are loaded, if they exist. A run that is not loaded is closed and
+    // can no longer change, so it needs no check.
     if entity.runs.get(&condition.run_id).is_some_and(|run| !matches(run)) {
         return Err(reply::not_found(
             "the run no longer matches the filter of the batch job",

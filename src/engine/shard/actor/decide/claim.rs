@@ -1,4 +1,7 @@
 //! Handles claims: starts a task that a broker matched with a poll, and prepares its delivery.
+//!
+//! A claim's *outcome* goes back to the broker. Its *delivery*, which is the started task with its history events, goes
+//! to the node that holds the poll (`shard::delivery`).
 
 use std::time::Duration;
 
@@ -29,6 +32,7 @@ impl Actor {
         mut input: Input,
         freshness: Freshness,
     ) {
+        // Only a query has a query id.
         if claim.task.query_id != 0 {
             return self.claim_query(key, claim);
         }
@@ -162,7 +166,7 @@ impl Actor {
 }
 
 impl Claim {
-    /// Reconstructs the claimed task's row.
+    /// Reconstructs the claimed task's row from its offer.
     fn task_row(&self, entity: &EntityId) -> record::Task {
         let node::OfferedTask {
             attempt,

@@ -14,7 +14,8 @@ use crate::shard::quotas::Work;
 
 /// A step of up to this many bytes is small. Larger steps fill the disks even if they only overwrite rows.
 const SMALL_BYTES: usize = 8 << 10;
-/// The largest step in which a batch job records its progress.
+/// A step in which a batch job (one of Temporal's batch operations) records its progress is always accepted up to this
+/// size.
 const JOB_STEP_BYTES_MAX: usize = 128 << 10;
 
 /// Returns the change that a step makes to its namespace's counters.
@@ -97,8 +98,8 @@ fn work(input: &Input, step: &Step, change: Usage, bytes: usize) -> Option<Work>
         _ if !properties.can_be_rejected() => is_from_workflow.then_some(Work::Running),
         _ if creates && properties.class == Class::StartsRun => Some(Work::New),
         Kind::Signal(_) | Kind::SignalWithStart(_) if !is_small && !is_from_workflow => Some(Work::New),
-        // An operator's request with a large payload, such as the update of a schedule, or a cancellation with a long
-        // reason.
+        // An operator's request counts as new work if it has a large payload, such as the update of a schedule, or a
+        // cancellation with a long reason.
         _ if properties.writer == Writer::Operator && !is_from_workflow && adds_much(input, change) => Some(Work::New),
         _ => Some(Work::Running),
     }

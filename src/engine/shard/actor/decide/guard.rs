@@ -34,8 +34,8 @@ impl Stepper<'_> {
     /// Runs the state machine on the entity.
     ///
     /// # Errors
-    /// If the step panics or breaks an invariant, the call fails with `Busy` the first time. After that, the entity
-    /// must be quarantined.
+    /// If the step panics or breaks an invariant, the call fails with `Busy` the first time. If that happens again, or
+    /// if the input is a deletion, the entity must be quarantined.
     pub(super) fn guarded_step(&mut self, context: &StepContext<'_>) -> Result<Step, Discarded> {
         let StepRequest { key, input, .. } = self.request;
         let cached = &mut *self.cached;
@@ -73,8 +73,8 @@ impl Stepper<'_> {
         Err(Discarded::Quarantine(reason))
     }
 
-    /// Appends the step's rows and `removals` to the batch. If the rows exceed a storage limit, replaces the step with
-    /// a rejection.
+    /// Appends the step's rows to the batch, with `removals`, which are the terminations and deletions for the audit
+    /// log. If the rows exceed a storage limit, replaces the step with a rejection.
     ///
     /// # Errors
     /// - A quarantine: the rows do not fit, and the input cannot be rejected.
@@ -162,7 +162,8 @@ impl Stepper<'_> {
             .append(key.slot(), &cached.entity, &step.rows, self.pending.rows())
             .is_err()
         {
-            // Not even the receipt for the rejection fits. Write nothing; any redelivery is rejected in the same way.
+            // Not even the receipt fits, which is the row that records the reply to a message from another entity.
+            // Write nothing; any redelivery is rejected in the same way.
             step.next = None;
             step.rows = Vec::new();
         }
@@ -174,6 +175,7 @@ impl Stepper<'_> {
     }
 }
 
+/// Returns whether this step's result is checked for broken invariants. `seed` is the step's random seed.
 fn is_sampled(entity: &Entity, seed: u128) -> bool {
     let rows_of = |run: &Run| run.due.len().max(run.activities.len()) + run.children.len() + run.signal_requests.len();
     let rows = entity.runs.values().map(|run| rows_of(run)).sum::<usize>() + entity.sends.len();

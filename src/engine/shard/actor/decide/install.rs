@@ -63,7 +63,7 @@ impl Installer<'_> {
 
         let writes = !step.rows.is_empty();
         if matches!(input.kind, Some(input::Kind::Stage(_) | input::Kind::Import(_))) {
-            // Nobody reads or waits for the events of a staged or imported run.
+            // Nobody reads or waits for the events of a staged or imported run, so do not cache them.
             step.rows.retain(|row| !matches!(row, Row::History { .. }));
             history.clear();
         }
@@ -80,7 +80,8 @@ impl Installer<'_> {
         }
     }
 
-    /// Does everything that compares the entity before the step with the entity after it.
+    /// Does everything that compares the entity before the step with the entity after it: remembers a changed soft
+    /// start, warns about sizes, records metrics, and queues the cancellations for workers.
     fn record_transition(&mut self, step: &Step) {
         let StepRequest {
             mode,
@@ -149,7 +150,8 @@ impl Installer<'_> {
             outcome.task_closed |=
                 was_speculative && cached.entity.current().is_none_or(|run| run.pending_task().is_none());
 
-            // The deadline of a speculative task is its timeout, which must not move.
+            // When the voters are far apart, a soft start is persisted later. But the in-memory deadline of a
+            // speculative task is its timeout, which must not move.
             let allowance = if is_speculative(&cached.entity) {
                 0
             } else {
@@ -233,7 +235,8 @@ impl Installer<'_> {
                 Row::Head { head: Some(head), .. } if head.standalone.is_some() => outcome.history_grew = true,
                 Row::PurgeRun { run_id } => {
                     outcome.history_grew = true;
-                    // The store still has its rows until the batch is applied.
+                    // The store still has the run's rows until the batch is applied, so remember that the run is gone.
+                    // Otherwise it could be loaded again.
                     self.cached.unknown_runs.insert(run_id.clone());
                 }
                 Row::History { events, .. } => {

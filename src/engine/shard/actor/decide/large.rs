@@ -12,7 +12,8 @@ use crate::shard::EntityKey;
 use crate::shard::actor::Actor;
 use crate::shard::mailbox::{Body, ShardMessage};
 
-/// One read looks up the cold rows of further waiting messages until it has this many.
+/// One read looks up the cold rows for several waiting messages. It takes no further message once it has this many rows
+/// to look up.
 const LOOKUPS_PER_READ: usize = 1_024;
 
 impl Actor {
@@ -29,8 +30,8 @@ impl Actor {
         true
     }
 
-    /// Requests the cold rows for the messages that wait for each such entity. An entity with a change in the pending
-    /// batch waits for the next call, because the store may not yet have all of its rows.
+    /// Requests the cold rows for the waiting messages of each entity that `needs_cold_rows` has blocked. An entity
+    /// with a change in the pending batch waits for the next call, because the store may not yet have all of its rows.
     pub(in crate::shard::actor) fn request_cold_rows(&mut self) {
         for key in std::mem::take(&mut self.loading.cold_lookups) {
             let Some((cached, waiting)) = self.entities.blocked(&key) else {

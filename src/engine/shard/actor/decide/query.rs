@@ -1,4 +1,7 @@
 //! Routes workflow queries to workers, directly or with a workflow task, and returns the results.
+//!
+//! A *direct* query is offered to the broker as a task of its own. A *buffered* query waits with its entity, and is
+//! sent with the run's next workflow task. The state machine chooses between the two.
 
 use std::collections::BTreeMap;
 
@@ -95,8 +98,8 @@ impl Actor {
             return Default::default();
         };
         cached.queries.retain(|query| !query.respond.is_closed());
-        // A start that is sent again does not include the events that were buffered since. A query that arrived after
-        // the start may have to see them, so it waits for the next task.
+        // If a task is delivered again, it does not include the events that were buffered since it started. A query
+        // that arrived after the start may have to see those events, so it waits for the next task.
         let is_outdated = cached
             .entity
             .runs

@@ -1,5 +1,8 @@
 //! Serves the callers that ask where a run's history ends. A long poll waits here until the history grows.
 //!
+//! The callers are the frontends that read a history (`routing/history.rs`). They read the events themselves, without
+//! the actor.
+//!
 //! # Contract
 //! A long poll is decided again in the batch that makes its history grow, unless that batch is full. Its reply waits
 //! for the batch like any other, so it needs no read barrier of its own.
@@ -18,8 +21,8 @@ use crate::shard::queries::HistoryWaiter;
 
 /// Maximum number of history long polls per entity.
 const WAITERS_MAX: usize = 10_000;
-/// Maximum size of a closed run's last batch that is sent with the reply. Replies are not charged to the memory budget,
-/// so the caller reads a larger batch itself.
+/// Maximum size of a closed run's last event batch that is sent with the reply. Replies are not charged to the memory
+/// budget, so the caller reads a larger event batch itself.
 const LAST_BATCH_BYTES_MAX: usize = 4 << 10;
 
 impl Actor {

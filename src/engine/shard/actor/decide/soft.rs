@@ -1,7 +1,7 @@
 //! Starts and delivers a workflow task immediately, without a read barrier, even while a batch is in flight.
 //!
-//! The actor tries this first for each *claim*, which is a broker's request to start a task for a poll. The result is a
-//! *soft start*: it is recorded only in the leader's memory and in the task token, so it needs no Raft entry.
+//! The actor tries this first for each claim. The result is a *soft start*: it is recorded only in the leader's memory
+//! and in the task token, so it needs no Raft entry.
 //!
 //! # Contract
 //! This is the only exception to the rule that a reply waits for a batch or a barrier. It applies to a claim if:
@@ -56,7 +56,8 @@ impl Actor {
 
         self.meters.tasks_without_barrier.increment(1);
         let group_id = self.proposer.group().id();
-        // The broker of a sticky queue must learn immediately whether the worker still has a poll.
+        // The broker of a sticky queue must learn immediately whether the worker still has a poll. The outcome of any
+        // other claim can wait, to share a socket write with others.
         let can_wait = !claim.task.sticky;
         let report = finish_claim(
             &self.ctx,
@@ -115,7 +116,8 @@ pub(super) fn is_soft_start(step: &Step) -> bool {
 /// Returns whether a task of the entity would show only applied state, and carry no query or update.
 fn is_settled(cached: &CachedEntity) -> bool {
     let has_updates = |run: &Run| run.speculative.is_some() || !run.admitted.is_empty();
-    // A step that fails for the second time quarantines its entity, which writes rows.
+    // A step that fails for the second time quarantines its entity, which writes rows. So an entity that has failed
+    // once must be decided in a batch.
     let is_healthy = cached.failures == 0 && cached.quarantine_reason().is_none();
     is_healthy
         && (!cached.in_flight || planted!(SoftStartUnapplied))

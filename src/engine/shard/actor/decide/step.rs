@@ -93,7 +93,8 @@ pub(super) struct Appended {
 }
 
 impl Actor {
-    /// Runs one step of the state machine and adds its rows to the batch.
+    /// Runs one step of the state machine and adds its rows to the batch. `caller_timeout_ms` is the time until the
+    /// caller's deadline, or 0 if that is unknown.
     pub(in crate::shard::actor) fn step(
         &mut self,
         key: &EntityKey,
@@ -213,7 +214,8 @@ impl<'a> Stepper<'a> {
             settings,
             ..
         } = self.request;
-        // A held cluster sends no messages. Actions stay buffered, where a pause or a deletion still stops them.
+        // A held cluster sends no messages, so a schedule may start no workflows. Its actions stay buffered in the
+        // schedule, where pausing or deleting the schedule still stops them.
         let schedule_starts_max = if meta.is_held() {
             0
         } else {
@@ -234,7 +236,8 @@ impl<'a> Stepper<'a> {
                 .as_ref()
                 .map_or(0, |restore| restore.request_id_version),
         };
-        // Rows store only the namespace id, and deleting a namespace changes its name.
+        // Rows store only the namespace id, and deleting a namespace changes its name. So take the name from the
+        // metadata.
         if self.cached.entity.id.namespace != namespace.record.name {
             self.cached.entity.id.namespace.clone_from(&namespace.record.name);
         }

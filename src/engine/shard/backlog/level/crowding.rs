@@ -1,5 +1,5 @@
 //! Keeps a fairness key that is at its rate limit from blocking the *overflow flow*, which is the list of tasks shared
-//! by all keys that have no list (*flow*) of their own.
+//! by all keys that have no list (flow) of their own.
 //!
 //! The overflow flow offers its oldest tasks regardless of their keys. Tasks that cannot start would use up the flow's
 //! offers for as long as their key has a backlog, so a key that crowds it is moved to a flow of its own.
@@ -12,7 +12,7 @@ impl Level {
     /// If the overflow flow on one side of the ramp has more tasks than it can offer, separates the key that has the
     /// most tasks on offer in it. Returns whether it did, in which case there is room for more offers.
     pub fn separate_crowding_key(&mut self, is_ramped: bool) -> bool {
-        // A read in flight has already assigned its rows to flows.
+        // A read in flight has already assigned its rows to flows, so the flows must not change until it ends.
         if self.is_reading() || self.flows.len() >= FLOWS_EXTENDED_MAX {
             return false;
         }

@@ -22,12 +22,13 @@ use bristlecone_storage::state::keys::{SLOTS, Slot, slot_of};
 use super::{FLOWS_EXTENDED_MAX, FLOWS_MAX, FlowId, Level, TaskPosition, WAITING_SHARE_MIN};
 use crate::matching::RUNNING_MAX;
 
-/// Most spilled flows in a level. A key is at its limit only while it has a permit, or if that limit is 0.
+/// Maximum number of spilled flows in a level. A key is at its limit only while it has a running attempt, or if its
+/// limit is 0. So this allows one flow for each attempt that can run, and 50,000 more.
 const SPILLED_MAX: usize = RUNNING_MAX as usize + 50_000;
 /// Most locations that a spilled flow remembers, and most rows that its recall reads.
 pub const LOCATIONS_MAX: usize = WAITING_SHARE_MIN;
-/// A level with many spilled flows spills again from this many flows in memory on, because the broker passes over each
-/// of them for every task. Below it, a busy key stays in memory between its tasks.
+/// A level with many spilled flows spills further flows only while it has at least this many in memory. The broker has
+/// to pass over each flow in memory for every task. Below this number, a busy key stays in memory between its tasks.
 const FLOWS_KEPT_MAX: usize = 64;
 /// Size of a spilled flow without its key and locations: its entries in two trees, and two allocations.
 const SPILLED_BYTES: usize = 224;
@@ -56,7 +57,8 @@ struct Spilled {
     is_due: bool,
 }
 
-/// A slot and about a microsecond of schedule time. The slot takes the place of the time's lowest bits.
+/// Where some rows of a spilled flow are: a slot, and a range of about a microsecond of schedule time. Both fit into
+/// one number, because the slot takes the place of the time's lowest bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Location(i64);
 
@@ -104,16 +106,16 @@ impl Level {
         spill.to_recall.extend(ids);
     }
 
-    /// Makes [`Level::take_spill_changes`] return all spilled flows, for a broker that knows none.
+    /// Makes [`Level::take_spill_changes`] return all spilled flows, for a broker that knows none of them.
     pub fn report_all_spilled(&mut self) {
         let Some(spill) = &mut self.spill else { return };
         let ids = spill.not_due();
         spill.changed.extend(ids);
     }
 
-    /// Spills the requested flows, except those that keep no other key out of the windows.
+    /// Spills the requested flows. Skips a flow that is not keeping any other key out of the windows.
     pub fn spill_requested(&mut self) {
-        // A read in flight has already assigned its rows to flows.
+        // A read in flight has already assigned its rows to flows, so the flows must not change until it ends.
         if self.is_reading() {
             return;
         }
@@ -135,7 +137,8 @@ impl Level {
         for id in std::mem::take(&mut spill.to_spill) {
             let positions = in_overflow.remove(&id).unwrap_or_default();
             let has_own = self.flows.contains_key(&id);
-            // Flows in memory have a reserve, because due flows wait for their room.
+            // A flow that is in memory may be spilled beyond the usual limit, because due flows wait for the room that
+            // it frees.
             let spilled_max = SPILLED_MAX + if has_own { 2 * FLOWS_EXTENDED_MAX } else { 0 };
             if self.spilled() < spilled_max && (has_many_flows || !has_own || !positions.is_empty()) {
                 self.spill_flow(id, positions);
@@ -281,7 +284,7 @@ impl Level {
         }
         spill.insert(id.clone(), spilled);
         spill.changed.insert(id.clone());
-        // All tasks of a limited queue have rows.
+        // All tasks of a queue with a concurrency limit have rows, so each of them can be read back.
         for position in flow.offered.into_iter().chain(flow.waiting).chain(positions) {
             if let Some(held) = self.release(&position) {
                 self.unread.add(&held.task.workflow_id);
@@ -355,7 +358,7 @@ impl Spilled {
         let frontier = *self
             .frontier
             .insert(self.frontier.map_or(scheduled, |known| known.min(scheduled)));
-        // Later rows would overtake the unread ones.
+        // Forget the locations after the frontier, or their rows would overtake the older unread rows.
         self.locations.retain(|location| location.start() <= frontier);
     }
 

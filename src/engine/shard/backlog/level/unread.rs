@@ -5,7 +5,8 @@ use crate::metadata::deployments::ramp_threshold;
 
 const PERCENTS: usize = 100;
 
-/// Numbers of rows, by the whole percent in which a ramp reaches their workflow. Allocates nothing until the first row.
+/// Entry N counts the rows whose workflows move to the ramping version when a deployment's ramp rises from N% to N+1%.
+/// Allocates nothing until the first row.
 #[derive(Debug, Default)]
 pub(super) struct Unread(Vec<u32>);
 
@@ -27,7 +28,8 @@ impl Unread {
         self.0.iter().copied().map(u64::from).sum()
     }
 
-    /// Returns the number of rows inside a ramp. Those of a fraction of a percent are estimated.
+    /// Returns the number of rows inside a ramp. If `percentage` is not a whole number, the rows in its last fraction
+    /// of a percent are estimated.
     pub fn in_ramp(&self, percentage: f32) -> u64 {
         let part = |(percent, rows): (usize, &u32)| {
             (f64::from(*rows) * (f64::from(percentage) - percent as f64).clamp(0.0, 1.0)).round() as u64

@@ -7,6 +7,7 @@ use ipnet::IpNet;
 
 use super::{HttpError, forbidden};
 
+/// The reason with which a request to one of the cluster's own ports is refused.
 pub(super) const CLUSTER_PORT: &str = "it is an API, internal or metrics port of this cluster";
 
 /// The addresses that the host of one URL may resolve to.
@@ -14,17 +15,19 @@ pub(super) const CLUSTER_PORT: &str = "it is an API, internal or metrics port of
 pub struct AddressPolicy {
     pub(super) denied: Vec<IpNet>,
     pub(super) allows_loopback: bool,
-    /// A node uses the URL's port for something other than HTTP requests, so this host is denied.
+    /// The URL's port is an API, internal, metrics or console port of a node. The addresses in `members` and those of
+    /// this machine are then denied.
     pub(super) is_cluster_port: bool,
     /// The addresses of the nodes that use the port.
     pub(super) members: Vec<IpAddr>,
 }
 
 impl AddressPolicy {
-    /// Checks an address, and the IPv4 address that it stands for, if any.
+    /// Checks an address, and also the IPv4 address that is embedded in it, if there is one.
     ///
     /// # Errors
-    /// [`HttpError::Forbidden`] with the reason. It omits the address, because the caller may not know it.
+    /// [`HttpError::Forbidden`] with the reason. The message omits the address, so that it does not reveal to a user
+    /// what a name resolves to.
     pub fn check(&self, address: IpAddr) -> Result<(), HttpError> {
         let embedded = match address {
             IpAddr::V4(_) => None,
@@ -60,6 +63,7 @@ impl AddressPolicy {
 fn embedded_ipv4(address: Ipv6Addr) -> Option<Ipv4Addr> {
     let of = |high: u16, low: u16| Ipv4Addr::from_bits(u32::from(high) << 16 | u32::from(low));
     match address.segments() {
+        // `::` and `::1` look like IPv4-compatible addresses, but are IPv6's own unspecified and loopback addresses.
         [0, 0, 0, 0, 0, 0, 0, 0 | 1] => None,
         // IPv4-mapped and IPv4-compatible addresses, NAT64 (RFC 6052 and 8215), and 6to4.
         [0, 0, 0, 0, 0, 0 | 0xffff, high, low]

@@ -1,4 +1,5 @@
-//! The HTTP transport that uses the operating system's network.
+//! Sends the HTTP requests of callbacks and Nexus operations over the operating system's network. `HttpClient` calls it
+//! with a *policy*, which says which IP addresses a request may reach.
 //!
 //! # Contract
 //! Each combination of origin, policy and CA file has its own client, whose resolver applies the policy. A pooled
@@ -38,7 +39,7 @@ const CLIENT_AGE_MAX: Duration = Duration::from_secs(60);
 /// Below the 5 s after which common servers close an idle connection, which would fail a request that races with it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 const IDLE_PER_CLIENT_MAX: usize = 32;
-/// How long a lookup serves further connections.
+/// How long the result of a DNS lookup is reused for new connections.
 const LOOKUP_AGE_MAX: Duration = Duration::from_secs(5);
 /// The most threads that wait for DNS or for a CA file. The node's reads of its store use the same pool.
 const THREADS_MAX: usize = 64;
@@ -52,7 +53,7 @@ static SYSTEM_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
 /// Sends requests over HTTP/1.1, with TLS for `https`.
 #[derive(Debug)]
 pub struct SystemHttp {
-    /// The most recently used is last.
+    /// The cached clients, with the most recently used last.
     clients: Mutex<VecDeque<Arc<CachedClient>>>,
     threads: Arc<Semaphore>,
 }
@@ -76,7 +77,7 @@ struct ClientKey {
 struct Resolver {
     policy: AddressPolicy,
     threads: Arc<Semaphore>,
-    /// Locked until a lookup ends, even if its request has timed out.
+    /// The latest DNS lookup. The mutex is held until a lookup ends, even if its request has timed out.
     last: Arc<tokio::sync::Mutex<Option<Lookup>>>,
 }
 
@@ -117,7 +118,7 @@ impl SystemHttp {
             response_bytes_max,
             needs_only_errors,
         } = exchange;
-        // The resolver is not asked about these.
+        // The resolver applies the policy, but it is not called for a literal IP address. So check those here.
         match url.host() {
             Some(Host::Ipv4(address)) => policy.check(address.into())?,
             Some(Host::Ipv6(address)) => policy.check(address.into())?,
@@ -234,11 +235,13 @@ impl Resolver {
     }
 }
 
-/// A third of the descriptors is for idle connections.
+/// Returns the limit on idle connections: a third of the file descriptors that outbound calls may use.
 fn idle_connections_max() -> usize {
     FileBudget::current().outbound / 3
 }
 
+/// Returns the limit on cached clients: as many as can each have [`IDLE_PER_CLIENT_MAX`] idle connections, but at least
+/// 4.
 fn clients_max() -> usize {
     (idle_connections_max() / IDLE_PER_CLIENT_MAX).max(4)
 }
@@ -253,7 +256,7 @@ fn read_roots(ca_file: Option<&Path>) -> anyhow::Result<RootCertStore> {
     Ok(roots)
 }
 
-/// Describes an error by its causes. Its own message has the URL, whose path or query may be secret.
+/// Describes an error by its causes. Removes the URL from the error, whose path or query may be secret.
 fn convert(error: reqwest::Error) -> HttpError {
     let error = error.without_url();
     let causes = std::iter::successors(Some(&error as &(dyn Error + 'static)), |cause| (*cause).source());

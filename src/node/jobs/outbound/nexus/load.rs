@@ -1,4 +1,5 @@
-//! Reads the request of a Nexus call from the store, without loading the rest of its run.
+//! Reads the request of a Nexus call from the store, without loading the rest of its run. `nexus.rs` calls it at the
+//! start of each attempt.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +50,8 @@ pub(super) fn load(
         return Ok(None);
     };
     let is_imported = head.has_imported_events();
-    // The input refers to the whole batch, and the request may hold a copy of the input.
+    // Count the event batch twice: the decoded input keeps the whole batch in memory, and the request may hold a copy
+    // of the input.
     let bytes = ATTEMPT_BYTES + 2 * batch.len();
     let event = find_event(
         EventPage {
@@ -62,6 +64,7 @@ pub(super) fn load(
         Some(Attributes::NexusOperationScheduledEventAttributes(scheduled)) => {
             (scheduled.input, scheduled.nexus_header)
         }
+        // A standalone operation stores its input in a started event.
         Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) => (
             standalone::input(&started),
             head.standalone.map(|stored| stored.nexus_header).unwrap_or_default(),

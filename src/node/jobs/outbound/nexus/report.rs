@@ -77,7 +77,7 @@ impl Report {
         }
     }
 
-    /// Reports that the destination sent nothing that follows the protocol.
+    /// Reports that the destination did not respond, or that its response is not valid Nexus.
     pub fn no_response(message: String, outcome: &'static str) -> Self {
         Self {
             is_destination_down: true,

@@ -1,4 +1,5 @@
-//! The handler of the system endpoint's only operation, SignalWithStartWorkflowExecution.
+//! The handler of SignalWithStartWorkflowExecution, the only operation of Temporal's built-in Nexus endpoint.
+//! `nexus.rs` calls it in place of a worker or an HTTP server when a workflow calls that endpoint.
 
 use bristlecone_api::frontend::annotate_types;
 use bristlecone_base::proto_json;

@@ -98,7 +98,8 @@ impl Reconciliation<'_> {
                 continue;
             }
             let is_lost = if child.first_run_id.is_empty() {
-                // The run closed before it got the reply. The step that closed it has sent nothing.
+                // The run closed before it got the reply to `StartChild`. The step that closed the run sent no
+                // messages, so a child that was initiated in the last event batch was never started.
                 let is_start = |kind: &Kind| match kind {
                     Kind::StartChild(start) => start.initiated_event_id == child.initiated_event_id,
                     _ => false,
@@ -142,7 +143,8 @@ impl Reconciliation<'_> {
             return self.resend_to_child(&parent_id, parent, child, &entity.id, run);
         }
         if run.is_running() && run.head.awaits_parent {
-            // The messages of a parent outlive its run.
+            // The messages of a parent outlive its run, so keep the child if the run is gone but a message to the child
+            // is still in the outbox.
             let sends = self.load_entity(&parent_id)?.sends;
             let mut targets = sends.iter().filter_map(|(_, send)| send.target.as_ref());
             if parent.is_some() || !targets.any(|target| target.encoded_id == entity.id.encoded_id) {
@@ -151,7 +153,8 @@ impl Reconciliation<'_> {
             }
             return Ok(());
         }
-        // A child also outlives its parent's knowledge of it if the parent was reset, or has passed retention.
+        // A parent also does not know its child after the parent was reset or deleted by retention. Such a child is not
+        // listed, because nothing was lost.
         let is_orphan = match &parent {
             _ if was_reset => false,
             Some(parent) => run.is_running() || parent.head.next_event_id <= initiated_event_id,
@@ -162,7 +165,8 @@ impl Reconciliation<'_> {
         };
         if is_orphan {
             self.list(&entity.id, Problem::Orphaned, &parent_id.encoded_id);
-            // The parent could mistake this outcome for that of the child that it starts next.
+            // The parent could mistake this outcome for that of the child that it starts next, so delete the
+            // undelivered `ChildClosed`.
             if let Some(sequence) = pending_close(&entity, &run.started.first_execution_run_id) {
                 self.rows
                     .set(&outbox_key(&entity.id, sequence).encode(slot_of(&entity.id)), None);

@@ -1,5 +1,7 @@
 //! Corrects recovered metadata that is from a different moment than the recovered shards. For example, it recreates a
 //! namespace that has runs but no record, and raises the feature level to that of the shards.
+//!
+//! This is a step of `cluster recover`, which builds a backup from the disks of a cluster that has lost its quorum.
 
 use bristlecone_engine::metadata::decide;
 use bristlecone_proto::record::Namespace;
@@ -11,13 +13,13 @@ use bristlecone_storage::state::{BatchBuilder, Direction, Limit, Read};
 
 use super::{Reconciliation, VISIBILITY_TABLE};
 
-/// The retention of a recreated namespace, whose own is unknown: 90 days.
+/// The retention of a recreated namespace, whose original retention is unknown: 90 days.
 const RETENTION_NANOS: i64 = 90 * 86_400 * 1_000_000_000;
 /// More than the clocks of the metadata's and a shard's leaders can differ.
 const CLOCK_MARGIN_NANOS: i64 = 60 * 1_000_000_000;
 
 impl Reconciliation<'_> {
-    /// Raises the cluster's feature level to that of its most advanced shard, which accepts no writes at a lower one.
+    /// Raises the cluster's feature level to that of its most advanced shard, which accepts no writes at a lower level.
     pub(super) fn raise_feature_level(&mut self, feature_level: u32) {
         if feature_level > self.meta.cluster.feature_level {
             self.meta.cluster.feature_level = feature_level;
@@ -43,7 +45,7 @@ impl Reconciliation<'_> {
         }
     }
 
-    /// Creates a namespace for each unknown namespace id that has runs. They would be unreachable otherwise.
+    /// Creates a namespace for each unknown namespace id that has runs. The runs would be unreachable otherwise.
     pub(super) fn recreate_namespaces(&mut self) -> anyhow::Result<()> {
         for (slot, reach) in self.reach.range(..SLOTS) {
             let mut range = keys::table(*slot, VISIBILITY_TABLE);

@@ -4,7 +4,7 @@
 //! # Contract
 //! | The caller waits for an operation whose callback | Correction |
 //! | --- | --- |
-//! | is on standby or due | none is needed |
+//! | has not been triggered yet, or is due | none is needed |
 //! | has been delivered | the completion is rebuilt from the handler's history |
 //! | is not found, because its handler is lost or outside of the cluster | listed, if the operation has started |
 
@@ -30,7 +30,7 @@ use crate::recovery::survivors::report::Problem;
 pub(super) struct Operations {
     /// The caller and the endpoint of each operation that has started.
     started: BTreeMap<String, (EntityId, String)>,
-    /// The operations that will get a completion.
+    /// The request ids of the operations that will get a completion.
     answered: BTreeSet<String>,
 }
 

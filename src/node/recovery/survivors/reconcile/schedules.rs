@@ -1,5 +1,5 @@
-//! After a recovery, makes each schedule check the workflows that it waits for, which may have been lost or may have
-//! closed unnoticed.
+//! After `cluster recover` has read the surviving disks, makes each schedule check the workflows that it waits for,
+//! which may have been lost or may have closed unnoticed. To *list* a schedule is to add it to the recovery's report.
 
 use bristlecone_engine::loader;
 use bristlecone_proto::Message;
@@ -30,14 +30,16 @@ impl Reconciliation<'_> {
         };
         self.guarded(&id, |this| this.list_lost_runs(&id, &head))?;
         for running in &mut head.running {
-            // The overlap policy sends these again if it still needs them.
+            // The cancellation or termination may have been lost. Clear the flags, so that the overlap policy sends it
+            // again if it is still needed.
             running.cancel_sent = false;
             running.terminate_sent = false;
             if !std::mem::replace(&mut running.asked, true) {
                 self.watch(&id, &running.workflow_id, running.first_run_id.clone())?;
             }
         }
-        // The reply to a start may name a run that has already closed. The watch is delivered after the start.
+        // The reply to a pending start may name a run that has already closed, so watch that run too. The watch is
+        // delivered after the start.
         for starting in &head.starting {
             let target = self.id(&id.namespace_id, &starting.workflow_id);
             if let Some(record) = loader::record(&*self.rows, slot_of(&target), &target)? {
@@ -48,7 +50,8 @@ impl Reconciliation<'_> {
         Ok(())
     }
 
-    /// Lists the schedule for each of its recent actions whose workflow is lost. It will not take them again.
+    /// Lists the schedule for each of its recent actions whose workflow is lost. The schedule will not repeat those
+    /// actions.
     fn list_lost_runs(&mut self, schedule: &EntityId, head: &ScheduleHead) -> Result {
         for action in &head.recent_actions {
             let (Some(started), Some(time)) = (&action.start_workflow_result, &action.actual_time) else {

@@ -1,10 +1,13 @@
 //! Finds signals and cancellation requests that a workflow has delivered and that their target has lost, and sends
 //! them again.
 //!
+//! This is a step of `cluster recover`. To *list* a workflow is to add it to the recovery's report, for the operator to
+//! check.
+//!
 //! # Contract
 //! A signal has no id in its target's history. Signals from one run arrive in order, so they are matched by name and
 //! input, oldest first, and any sent signal without a match was lost. A signal that is sent again arrives after any
-//! that were still in the outbox. Its reply is ignored, because the sender has already recorded one.
+//! signals that were still in the outbox. Its reply is ignored, because the sender has already recorded one.
 //!
 //! Times are compared between runs, so all of them are converted to real time.
 
@@ -28,7 +31,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use super::{MARGIN_NANOS, Reconciliation, Result, slot_of};
 use crate::recovery::survivors::report::Problem;
 
-/// How many runs of a target's chain are searched for a signal, newest first.
+/// How many of a target's consecutive runs are searched for a signal, newest first.
 const RUNS_MAX: usize = 8;
 /// The cache of inboxes is emptied when it reaches this size.
 const INBOXES_MAX: usize = 1_024;
@@ -219,7 +222,8 @@ impl Reconciliation<'_> {
         ))
     }
 
-    /// Crosses a message off its target's inbox. Returns the problem if the target is open and has lost the message.
+    /// Looks for a message in its target's inbox, and consumes the matching entry. Returns the problem if the target is
+    /// open and has lost the message.
     fn match_with_inbox(&mut self, sender_run_id: &str, sent: &Delivered) -> Result<Option<Problem>> {
         let key = (sent.target.namespace_id.clone(), sent.target.encoded_id.clone());
         if !self.inboxes.contains_key(&key) {
@@ -278,7 +282,7 @@ impl Reconciliation<'_> {
         }))
     }
 
-    /// Returns a run's events from the batch that starts with `first_event_id`, followed by the buffered ones.
+    /// Returns a run's events from the event batch that starts with `first_event_id`, followed by the buffered ones.
     pub(super) fn timeline(&self, id: &EntityId, run: &Run, first_event_id: i64) -> Result<Timeline> {
         let mut history = History::default();
         let mut decoded = Ok(());
@@ -303,7 +307,8 @@ impl Reconciliation<'_> {
 }
 
 impl Timeline {
-    /// Converts the last events of a run, and its start time, from virtual time. `offset` is the run's current offset.
+    /// Converts the last events of a run, and its start time, from virtual time to real time. Virtual time includes the
+    /// time that the run has skipped, and `offset` is the total that it has skipped so far.
     fn new(mut events: Vec<HistoryEvent>, virtual_start_time: UnixNanos, mut offset: i64) -> Self {
         let mut start_time = virtual_start_time - offset;
         for event in events.iter_mut().rev() {
@@ -326,8 +331,9 @@ fn confirm(delivered: &mut BTreeMap<i64, Delivered>, initiated_event_id: i64, re
     }
 }
 
-/// Returns the time after which a message to the workflow was for this run or a later one. The first run of a chain
-/// gets the benefit of the doubt about the sender's clock, because no earlier run could have taken the message.
+/// Returns the time after which a message to the workflow was for this run or a later one. For the first run of a
+/// chain, the time is earlier by a margin for the skew of the sender's clock, because no earlier run could have taken
+/// the message.
 fn reachable_since(run: &Run, start_time: UnixNanos) -> UnixNanos {
     let is_first = run.started.continued_execution_run_id.is_empty() && run.head.reset_start_time.is_none();
     if is_first {
