@@ -114,13 +114,12 @@ fn build_server(mut workspace: Workspace, is_full: bool) -> Result<PathBuf> {
             .into());
     }
 
-    // The tests of memory limits need the allocator of a release, and the tests of overload need a fast frontend. So
-    // this adds jemalloc to the quick build, and optimizes one more crate. Only the program goes to another directory.
+    // The tests of memory limits need the allocator of a release, so this links the quick build's libraries with
+    // jemalloc. Only the program goes to another directory.
     let directory = workspace.target.join("tested");
     let mut command = workspace.command("cargo");
     command
         .args(["build", "--workspace", "--bin", "bristlecone"])
-        .args(["--config", "profile.dev.package.bristlecone-api.opt-level=1"])
         .arg("--target-dir")
         .arg(&directory)
         .env("CARGO_BUILD_BUILD_DIR", &workspace.target);
