@@ -8,6 +8,7 @@ limits and partitions.
 import asyncio
 import json
 import os
+import re
 import sys
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -25,6 +26,9 @@ from orders import events_of
 from servers import DEFAULT_SETTINGS, Balancer, Bristlecone, has, temporal_server
 
 FEE_INTERVAL_SECONDS = 4
+# The Go SDK fails a call after 10 s, so the server must end a pause before that, however slow Temporal is.
+MAX_PAUSE = "--max-pause=8s"
+EXPORT_ATTEMPTS = 4
 
 
 class Application:
@@ -129,6 +133,17 @@ async def drill(directory, *, release=None, is_behind_nginx=False):
         addresses = ",".join(cluster.address(n) for n in NODES)
         log(await asyncio.to_thread(cluster.migrate, command, namespace, f"--address={addresses}", *arguments))
 
+    async def export():
+        """Repeats an export that does not fit into its pause. The applications must not notice that either."""
+        for attempt in range(1, EXPORT_ATTEMPTS + 1):
+            try:
+                return await migrate("export", *target_flags, "--rate=1000", MAX_PAUSE)
+            except AssertionError as error:
+                was_too_slow = re.search("--max-pause has passed|allow more than that with --max-pause", str(error))
+                if not was_too_slow or attempt == EXPORT_ATTEMPTS:
+                    raise
+                log(error)
+
     def phase():
         return json.loads(cluster.migrate("status", namespace, "-o", "json"))["migrations"][0]["phase"]
 
@@ -170,7 +185,7 @@ async def drill(directory, *, release=None, is_behind_nginx=False):
 
         debts = {name: await pending_debt(client, name) for name in applications}
         cutover_began = time.time_ns()
-        flags = "--quiet-for=0s", "--ignore-direct-workers", "--max-pause=8s", "--watch-for=1s"
+        flags = "--quiet-for=0s", "--ignore-direct-workers", MAX_PAUSE, "--watch-for=1s"
         cutover = asyncio.create_task(migrate("cutover", *flags))
         await until(lambda: cutover.done() or phase() != "copying", "the cutover to begin")
         kill(3)
@@ -188,7 +203,7 @@ async def drill(directory, *, release=None, is_behind_nginx=False):
         await everyone("leave")
         if target is source:
             await asyncio.to_thread(target.temporal, "operator", "namespace", "delete", "-n", namespace, "--yes")
-        await migrate("export", *target_flags, "--rate=1000")
+        await export()
         moved_back = time.time()
         await everyone("wait")
         with balancer.draining(target.address):

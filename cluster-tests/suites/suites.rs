@@ -146,7 +146,7 @@ mod migration {
         run(pytest("migration", "ci").arg("--ignore=cluster-tests/migration/test_drill.py"));
     }
 
-    /// Beside other suites, Temporal imports so slowly that an export's pause outlasts the SDKs' deadline of 10 s.
+    /// Beside other suites, Temporal imports so slowly that no export fits into the SDKs' deadline of 10 s.
     #[tier(ci, alone, in_memory, slow, needs(go_sdk, python_packages, temporal_cli))]
     fn drill() {
         run(&mut pytest("migration/test_drill.py", "ci"));
