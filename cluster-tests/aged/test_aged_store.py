@@ -18,7 +18,7 @@ def read_so_far(cluster):
     for _ in range(2):
         before = cluster.metric(METRICS[0])
         cluster.count("WorkflowId = 'none'")
-        eventually(lambda before=before: cluster.metric(METRICS[0]) != before, "a sample")
+        eventually(lambda before=before: cluster.metric(METRICS[0]) != before, "a sample", interval=0.3)
     return [cluster.metric(name) for name in METRICS]
 
 

@@ -35,7 +35,7 @@ def pytest_collection_modifyitems(items):
 @pytest.fixture(scope="session")
 def cluster():
     """A `harness.Cluster`."""
-    settings = ",".join([*SETTINGS, "frontend.enableCancelWorkerPollsOnShutdown=true"])
+    settings = ",".join([*SETTINGS, "frontend.enableCancelWorkerPollsOnShutdown=true", "worker.batcherRPS=1000"])
     with Cluster(flags={"set": settings}) as cluster:
         yield cluster
 
@@ -70,7 +70,10 @@ def browser():
     assert program, "chromium is not installed"
     with sync_playwright() as playwright:
         # Unlike a context's `ignore_https_errors`, the flag lets the browser cache the assets.
-        browser = playwright.chromium.launch(executable_path=program, args=["--ignore-certificate-errors"])
+        flags = ["--ignore-certificate-errors"]
+        # An emulated GPU costs more CPU time than drawing without one.
+        flags.append("--disable-gpu")
+        browser = playwright.chromium.launch(executable_path=program, args=flags)
         yield browser
         browser.close()
 
@@ -91,6 +94,8 @@ def open_page(browser, request):
     def open_page(credential=None, url=None, **options):
         url = url or request.getfixturevalue("cluster").url()
         defaults = {"viewport": {"width": 1360, "height": 860}, "locale": "en-US", "timezone_id": "UTC"}
+        # Otherwise a spinner makes the browser draw 60 frames a second while a page loads.
+        defaults["reduced_motion"] = "reduce"
         context = browser.new_context(base_url=url, ignore_https_errors=True, **defaults | options)
         contexts.append(context)
         context.set_default_timeout(TIMEOUT * 1000)

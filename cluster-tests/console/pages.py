@@ -8,6 +8,9 @@ from playwright.sync_api import expect
 
 from harness import eventually
 
+# Seconds between the attempts of a wait that lists or counts. Each such call reads every slot.
+SEARCH_INTERVAL = 0.5
+
 
 def start_workflow(cluster, namespace, workflow_id, kind="Order", queue="orders", **request):
     """Starts a workflow, which stays open because its queue has no worker."""
@@ -40,6 +43,14 @@ def button(scope, name):
 
 def link(scope, name):
     return scope.get_by_role("link", name=name, exact=True)
+
+
+def visit(page, path):
+    """Shows the page at `path`. If the console is loaded, this does what a link does, which is faster than `goto`."""
+    if page.url == "about:blank":
+        page.goto(path)
+    else:
+        page.evaluate("path => import('/assets/lib/router.js').then((router) => router.navigate(path))", path)
 
 
 def go_to(page, section):

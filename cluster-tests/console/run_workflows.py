@@ -10,6 +10,7 @@ from temporalio.common import RetryPolicy
 from temporalio.exceptions import ApplicationError
 
 from harness import eventually, unique
+from pages import visit
 
 HOUR = timedelta(hours=1)
 
@@ -140,11 +141,7 @@ def event_types(client, workflow_id):
 def open_run(page, handle, suffix="", namespace="default"):
     """Opens the first run of a handle, and returns the locator of its banner."""
     path = f"/namespaces/{namespace}/workflows/{quote(handle.id, safe='')}/{handle.result_run_id}{suffix}"
-    if page.url == "about:blank":
-        page.goto(path)
-    else:
-        # This is what a link does, and it is much faster than loading the console again.
-        page.evaluate("path => import('/assets/lib/router.js').then((router) => router.navigate(path))", path)
+    visit(page, path)
     return page.get_by_role("region", name="Status")
 
 

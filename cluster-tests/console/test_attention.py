@@ -20,7 +20,21 @@ from temporalio.client import Client
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
 from harness import IS_FULL, RpcError, eventually, unique
-from pages import assert_fits, button, go_to, heading, link, refresh, region, rows, search, start_workflow, submit
+from pages import (
+    SEARCH_INTERVAL,
+    assert_fits,
+    button,
+    go_to,
+    heading,
+    link,
+    refresh,
+    region,
+    rows,
+    search,
+    start_workflow,
+    submit,
+    visit,
+)
 
 HOUR = timedelta(hours=1)
 RUNS = 10_000 if IS_FULL else 150
@@ -99,7 +113,7 @@ def wait_for_count(cluster, namespace, query, expected):
         assert count(cluster, namespace, query) == expected
         return True
 
-    eventually(matches, f"{expected} runs with {query}")
+    eventually(matches, f"{expected} runs with {query}", interval=SEARCH_INTERVAL)
 
 
 def groups(cluster, namespace, condition=""):
@@ -149,7 +163,9 @@ def test_fifty_runs_stuck_for_three_reasons_are_found_and_fixed(cluster, client,
     start_orders(client, namespace, "lost", 12, "ship", "shiping")
     for done in range((RUNS - 61) % 500, RUNS - 60, 500):
         eventually(
-            lambda done=done: count(cluster, namespace, "ExecutionStatus = 'Completed'") >= done, "the healthy runs"
+            lambda done=done: count(cluster, namespace, "ExecutionStatus = 'Completed'") >= done,
+            "the healthy runs",
+            interval=SEARCH_INTERVAL,
         )
     wait_for_count(cluster, namespace, "BristleconeStuck IS NOT NULL", 38)
     wait_for_count(cluster, namespace, "BristleconeWaitingFor = 'Activity:shiping'", 12)
@@ -244,7 +260,7 @@ def test_batch_actions_apply_to_the_selected_rows_or_the_filter(cluster, page, r
     history = cluster.rpc("GetWorkflowExecutionHistory", namespace=namespace, execution={"workflowId": "order-2"})
     assert json.dumps(history).count('"signalName": "approve"') == 1
 
-    page.goto(f"{listed}?status=Terminated")
+    visit(page, f"{listed}?status=Terminated")
     choose(page, "Act on all matching…", "Delete")
     confirm(page, "Delete", "2 workflows")
     expect_job(page, 2)
@@ -267,7 +283,7 @@ def test_a_job_shows_its_failures_and_can_be_stopped(cluster, page, screenshot):
     def open_job(name, query="WorkflowType = 'Order'", **request):
         request |= {"resetOperation": {"options": {"buildId": "unknown"}}, "visibilityQuery": query}
         cluster.create("StartBatchOperation", namespace=namespace, jobId=name, reason="a test", **request)
-        page.goto(f"/namespaces/{namespace}/batch-operations/{name}")
+        visit(page, f"/namespaces/{namespace}/batch-operations/{name}")
 
     open_job("failing")
     expect_job(page, 0, failed=3)
@@ -326,7 +342,8 @@ def test_failing_schedules_are_listed_and_marked(cluster, page, screenshot):
         times = {"startTime": f"2020-01-01T0{hour}:30:00Z", "endTime": f"2020-01-01T0{hour + 1}:30:00Z"}
         patch("replacing", backfillRequest=[times | {"overlapPolicy": "SCHEDULE_OVERLAP_POLICY_TERMINATE_OTHER"}])
         eventually(lambda hour=hour: info("replacing").get("actionCount") == str(hour + 1), "the next run")
-    eventually(lambda: stuck() == ["cautious", "failing", "rejected", "replacing", "skipping"], "the failing schedules")
+    failing = ["cautious", "failing", "rejected", "replacing", "skipping"]
+    eventually(lambda: stuck() == failing, "the failing schedules", interval=SEARCH_INTERVAL)
 
     page.goto(f"/namespaces/{namespace}/attention")
     causes = {"failing": "have failed", "rejected": "already running", "cautious": "paused it", "skipping": "skipped"}
@@ -427,14 +444,15 @@ def test_a_closed_run_has_a_group_while_its_callback_fails(cluster, page, screen
         origin = f"http://127.0.0.1:{server.server_port}"
         start_workflow(cluster, namespace, "order", completionCallbacks=[{"nexus": {"url": f"{origin}/done"}}])
         cluster.rpc("TerminateWorkflowExecution", namespace=namespace, workflowExecution={"workflowId": "order"})
-        eventually(lambda: groups(cluster, namespace) == {f"CallbackFailing:{origin}": 1}, "three failures")
+        failing = {f"CallbackFailing:{origin}": 1}
+        eventually(lambda: groups(cluster, namespace) == failing, "three failures", interval=SEARCH_INTERVAL)
         page.goto(f"/namespaces/{namespace}/attention")
         expect(group(page, origin).locator(".example")).to_contain_text("order")
         screenshot("attention-callbacks")
         link(page, "1 workflow").click()
         expect(rows(page)).to_contain_text(["Callback failing"])
         is_down = False
-        eventually(lambda: groups(cluster, namespace) == {}, "the delivery")
+        eventually(lambda: groups(cluster, namespace) == {}, "the delivery", interval=SEARCH_INTERVAL)
         server.shutdown()
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import os
 import re
 from datetime import UTC, datetime
 from urllib.parse import quote
@@ -13,7 +14,7 @@ from playwright.sync_api import expect
 from temporalio.api.workflowservice import v1 as api
 
 from harness import RpcError, eventually, unique
-from pages import assert_fits, button, fill, go_to, link, refresh, region, rows, search, start_workflow, submit
+from pages import assert_fits, button, fill, go_to, link, refresh, region, rows, search, start_workflow, submit, visit
 from test_attention import choose, confirm, count, expect_job, group, start_orders
 
 NOT_FOUND = 5
@@ -149,9 +150,10 @@ def phone(page):
 @pytest.fixture
 def screenshots(page, screenshot):
     def screenshots(name):
-        screenshot(name)
-        with phone(page):
-            screenshot(f"{name}-phone")
+        if os.environ.get("BRISTLECONE_SCREENSHOTS"):
+            screenshot(name)
+            with phone(page):
+                screenshot(f"{name}-phone")
 
     return screenshots
 
@@ -320,7 +322,7 @@ def test_an_invalid_filter_selects_nothing_and_a_pasted_id_is_searched(shop, pag
     ids = ["order-1", "#7", "--x"]
     shop.start(*ids, "payroll")
     for text in [*ids, "WorkflowId = 'a') OR (WorkflowId != 'a'", "Status = 'Running'"]:
-        page.goto(f"/namespaces/{shop.name}/workflows?status=Running&query={quote(text)}")
+        visit(page, f"/namespaces/{shop.name}/workflows?status=Running&query={quote(text)}")
         expect(page.get_by_role("alert")).to_contain_text("The filter is not valid")
         expect(button(page, "Act on all matching…")).to_be_disabled()
         expect(page.get_by_role("navigation", name="Status")).not_to_contain_text("4")

@@ -7,7 +7,7 @@ import pytest
 from playwright.sync_api import expect
 
 from harness import unique
-from pages import button, fill, heading, payload, refused, region, start_workflow, submit
+from pages import button, fill, heading, payload, refused, region, start_workflow, submit, visit
 from run_workflows import Steps, open_run, start, start_worker
 
 
@@ -31,6 +31,7 @@ def test_an_activity_is_retried_paused_reset_and_moved(page, reader_page, client
     open_run(reader_page, handle)
     for name in ("Retry now", "Pause", "Reset attempts", "Edit options"):
         expect(button(region(reader_page, "Status"), name)).to_be_disabled()
+    reader_page.close()
 
     button(banner, "Retry now").click()
     screenshot("activity-retry")
@@ -158,7 +159,7 @@ def test_a_copy_of_a_run_differs_only_in_what_was_edited(page, cluster, screensh
 
     def copy(original, values):
         """Returns the fields of the first event in which the copy differs."""
-        page.goto(f"/namespaces/{namespace}/workflows/{original}")
+        visit(page, f"/namespaces/{namespace}/workflows/{original}")
         button(page, "Start again").click()
         fill(page, {"Workflow ID": f"{original}-2"} | values)
         screenshot(f"start-again-{original}")

@@ -13,7 +13,20 @@ from temporalio.common import RetryPolicy
 from temporalio.exceptions import ApplicationError
 
 from harness import BlockingClient, Cluster, eventually, free_port
-from pages import assert_fits_a_phone, button, fill, go_to, link, refresh, region, rows, start_workflow, submit
+from pages import (
+    SEARCH_INTERVAL,
+    assert_fits_a_phone,
+    button,
+    fill,
+    go_to,
+    link,
+    refresh,
+    region,
+    rows,
+    start_workflow,
+    submit,
+    visit,
+)
 
 # The length of a queue's name that fits into the key of an index row, but not into that of a task row.
 TOO_LONG_FOR_A_TASK = 16 * 1024 - 56
@@ -65,7 +78,7 @@ def wait_for_reasons(cluster, namespace, expected):
             assert int(counted.get("count", 0)) == count, reason
         return True
 
-    eventually(matches, "the reasons")
+    eventually(matches, "the reasons", interval=SEARCH_INTERVAL)
 
 
 def take_task(client, namespace, queue):
@@ -97,7 +110,7 @@ def test_failing_runs_and_local_activities_are_listed(cluster, client, page, scr
         "short": "A local activity keeps failing",
         "long": "Local activity look_up starts attempt 4",
     }.items():
-        page.goto(f"/namespaces/{namespace}/workflows/{name}")
+        visit(page, f"/namespaces/{namespace}/workflows/{name}")
         expect(region(page, "Status")).to_contain_text(text)
     screenshot("run-local-activity")
     cluster.rpc("TerminateWorkflowExecution", namespace=namespace, workflowExecution={"workflowId": "short"})
@@ -166,7 +179,7 @@ def test_a_schedule_behind_a_run_that_hangs_is_listed_and_has_a_banner(cluster, 
         found = cluster.rpc("ListSchedules", namespace=namespace, query="BristleconeStuck = 'ScheduleBackedUp'")
         return sorted(entry["scheduleId"] for entry in found.get("schedules", []))
 
-    eventually(lambda: stuck() == ["buffering", "canceling"], "the schedules")
+    eventually(lambda: stuck() == ["buffering", "canceling"], "the schedules", interval=SEARCH_INTERVAL)
     page.goto(f"/namespaces/{namespace}/attention")
     expect(rows(region(page, "Failing schedules"))).to_have_count(2)
     assert_fits_a_phone(page, screenshot, "attention-backed-up")

@@ -4,7 +4,7 @@ import re
 
 from playwright.sync_api import expect
 
-from pages import assert_fits, button, go_to, link, region, rows, start_workflow, submit
+from pages import assert_fits, button, go_to, link, region, rows, start_workflow, submit, visit
 
 
 def test_a_workflow_limit_is_managed_and_explains_why_a_run_waits(cluster, page, reader_page, screenshot):
@@ -38,7 +38,7 @@ def test_a_workflow_limit_is_managed_and_explains_why_a_run_waits(cluster, page,
     button(page, "Remove").click()
     submit(page, "Remove")
     expect(page.get_by_text("No workflow limits")).to_be_visible()
-    page.goto(f"/namespaces/{namespace}/workflows/order-2")
+    visit(page, f"/namespaces/{namespace}/workflows/order-2")
     expect(page.get_by_text("no worker is polling")).to_be_visible()
 
     reader_page.goto("/namespaces/default/workflow-limits")

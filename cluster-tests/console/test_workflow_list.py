@@ -6,7 +6,20 @@ from concurrent.futures import ThreadPoolExecutor
 from playwright.sync_api import expect
 
 from harness import RpcError, eventually
-from pages import assert_fits, button, go_to, heading, link, payload, region, rows, search, start_workflow, submit
+from pages import (
+    assert_fits,
+    button,
+    go_to,
+    heading,
+    link,
+    payload,
+    region,
+    rows,
+    search,
+    start_workflow,
+    submit,
+    visit,
+)
 
 HOSTILE_IDS = [
     ".",
@@ -164,7 +177,7 @@ def test_a_started_workflow_opens_and_is_listed_in_the_archive_once_closed(clust
     assert started["input"]["payloads"] == [payload(9007199254740993), payload("second")]
 
     terminate(cluster, namespace, "by-hand")
-    page.goto("/namespaces/default/archival")
+    visit(page, "/namespaces/default/archival")
     expect(page.get_by_text("does not archive its workflows")).to_be_visible()
     eventually(lambda: cluster.rpc("ListArchivedWorkflowExecutions", namespace=namespace).get("executions"), "archival")
     page.goto(f"/namespaces/{namespace}/archival")

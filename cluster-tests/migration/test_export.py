@@ -179,7 +179,7 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
 
     await until(has_both_triggers, "the buffered trigger to run")
     for schedule in map(there.get_schedule_handle, ("tick", "tock")):
-        await until(has_every_time_once, "each scheduled time to run once")
+        await until(has_every_time_once, "each scheduled time to run once", interval=0.5)
         assert bool((await schedule.describe()).schedule.spec.jitter) == (schedule.id == "tock")
         await schedule.delete()
 
@@ -370,7 +370,7 @@ async def test_an_export_waits_for_a_local_activity_without_pausing_clients(clus
     await here.poll("failing")
     task = (await here.respond(await here.poll("busy"), **renewal)).workflow_task
     exporting = asyncio.create_task(export(cluster, name, temporal))
-    await until(lambda: 'running, for example in "busy"' in cluster.migrate("status", name), "the wait")
+    await until(lambda: 'running, for example in "busy"' in cluster.migrate("status", name), "the wait", interval=0.3)
     for number in range(3):
         task = (await here.respond(task, **renewal)).workflow_task
         assert "export-copying" in cluster.migrate("status", name)
@@ -507,7 +507,8 @@ async def test_temporal_must_accept_imports(cluster):
 
 
 @pytest.mark.long(rotates=False)
-async def test_an_export_survives_a_restart_of_all_nodes_in_each_long_phase(cluster, temporal):
+async def test_an_export_survives_a_restart_of_all_nodes_in_each_long_phase(three_nodes, temporal):
+    cluster = three_nodes
     name = cluster.create_namespace("orders")
     here = await cluster.connect(name)
     ids = [f"part-{n}" for n in range(240)]

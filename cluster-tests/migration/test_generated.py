@@ -21,14 +21,14 @@ SEEDS = [int(seed) for seed in (os.environ.get("BRISTLECONE_MIGRATION_SEEDS") or
 CAMPAIGN_SEEDS, BATCH_SEEDS = 200, 10
 
 
-async def test_a_few_seeds_end_as_their_twins(cluster, temporal):
-    await Batch(cluster, temporal, SEEDS).run()
+async def test_a_few_seeds_end_as_their_twins(three_nodes, temporal):
+    await Batch(three_nodes, temporal, SEEDS).run()
 
 
 @pytest.mark.long(rotates=False)
 @pytest.mark.parametrize("first", range(0, CAMPAIGN_SEEDS, BATCH_SEEDS), ids="from_{:03}".format)
-async def test_campaign(cluster, temporal, first):
-    await Batch(cluster, temporal, range(first, first + BATCH_SEEDS)).run()
+async def test_campaign(three_nodes, temporal, first):
+    await Batch(three_nodes, temporal, range(first, first + BATCH_SEEDS)).run()
 
 
 class Twin:

@@ -78,7 +78,7 @@ async def ran_every_second_once(client, name):
         assert times and times[-1] > now and times == [times[0] + step for step in range(len(times))], times
         return True
 
-    await until(has_caught_up, f"every time of schedule {name}")
+    await until(has_caught_up, f"every time of schedule {name}", interval=0.5)
 
 
 async def has_used_each_action_once(client, name, actions):
@@ -115,7 +115,7 @@ class Migration:
             assert check(status), status
             return status
 
-        return await until(checked, description)
+        return await until(checked, description, interval=0.3)
 
     async def listed(self, count):
         """Waits until Temporal's listings have `count` runs."""
@@ -177,33 +177,6 @@ async def test_a_namespace_is_copied_verified_and_overridden(cluster, temporal, 
     assert "too late" in await migrate("abort", succeeds=False)
 
 
-async def test_a_direct_writer_blocks_the_cutover_and_is_reported_after_it(cluster, temporal, namespace, migrate):
-    straggler = await temporal.connect(namespace, identity="straggler")
-    await begin(straggler, "order", count=9)
-    await migrate.listed(1)
-    assert direct_writers(await migrate.start("--wait")) == []
-    moved = await cluster.connect(namespace, identity="moved")
-    await moved.get_workflow_handle("order").signal("add", "forwarded")
-    await straggler.get_workflow_handle("order").signal("add", "direct")
-    await begin(await temporal.connect(namespace, identity="starter"), "other")
-    # Neither is hidden by a client with the same identity that has moved.
-    for identity, workflow_id in [("straggler", "order"), ("starter", "other")]:
-        await (await cluster.connect(namespace, identity=identity)).get_workflow_handle(workflow_id).signal("add", "ok")
-
-    assert "directly" in await migrate("cutover", "--max-pause=60s", "--quiet-for=1h", succeeds=False)
-    status = await migrate("status")
-    assert status["phase"] == "copying"
-    assert [it["subject"] for it in direct_writers(status)] == ["client starter", "client straggler"]
-
-    assert direct_writers(await migrate("cutover", *PATIENT, "--watch-for=1m")) == []
-    assert len((await moved.get_workflow_handle("order").fetch_history()).events) == 5
-    await straggler.get_workflow_handle("order").signal("add", "lost")
-    [finding] = direct_writers(await migrate.until(direct_writers, "the late write"))
-    assert "order" in finding["message"]
-    await until(lambda: "straggler" in cluster.cli("cluster", "status"), "the problem")
-    await until(lambda: f'migration_late_writes{{namespace="{namespace}"}} 1' in metrics(cluster), "the gauge")
-
-
 async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(cluster, temporal, namespace, migrate):
     source = await temporal.connect(namespace)
     await begin(source, "open")
@@ -224,7 +197,8 @@ async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(
     client = await cluster.connect(namespace)
     async with worker(client, "idle"):
         assert "--max-pause" in await migrate("cutover", "--max-pause=1ms", "--quiet-for=0s", succeeds=False)
-    for name, before in states.items():
+
+    async def check_and_delete(name, before):
         if not before.paused:
             await ran_every_second_once(source, name)
         described = await source.get_schedule_handle(name).describe()
@@ -233,8 +207,9 @@ async def test_a_cutover_that_is_too_slow_and_an_abort_leave_temporal_as_it_was(
         assert described.schedule.spec.jitter == every_second(name, before).spec.jitter
         if before.limited_actions:
             await has_used_each_action_once(source, name, before.remaining_actions)
-    for name in states:
         await source.get_schedule_handle(name).delete()
+
+    await asyncio.gather(*(check_and_delete(name, before) for name, before in states.items()))
 
     shown = await migrate("abort", succeeds=False)
     assert re.search(rf'namespace {namespace}\. .* has \d+ runs?, .*".*add --yes', shown, re.DOTALL), shown
@@ -257,7 +232,7 @@ async def test_what_cannot_move_blocks_the_cutover_until_it_is_remedied(cluster,
     await migrate.start(rate=1000)
     await migrate.until(lambda status: "schedule wordy" in [it["subject"] for it in status["findings"]], "the finding")
     assert "shorten them" in await migrate("cutover", *PATIENT, succeeds=False)
-    assert "schedule wordy" in cluster.cli("cluster", "status")
+    assert "schedule wordy" in cluster.cli("cluster", "status", "--allow-too-few-nodes")
     await until(lambda: f'migration_blocked{{namespace="{namespace}"}} 1' in metrics(cluster), "the gauge")
 
     await migrate.start()
@@ -271,29 +246,6 @@ async def test_what_cannot_move_blocks_the_cutover_until_it_is_remedied(cluster,
     assert (state.paused, state.note) == (False, "short")
     assert (await source.get_schedule_handle("wordy").describe()).schedule.state.paused
     await client.get_schedule_handle("wordy").pause()
-
-
-@pytest.mark.long
-async def test_a_cutover_outlives_the_node_that_began_it(cluster, temporal, namespace, migrate):
-    client = await temporal.connect(namespace)
-    await begin(client, "open")
-    await migrate.start("--wait")
-    [meta] = [it for it in cluster.rpc("ClusterStatus", overview=True)["overview"]["groups"] if it.get("isMeta")]
-    [name] = [it["name"] for it in cluster.rpc("ClusterStatus")["members"] if it["nodeId"] == meta["leader"]]
-    leader = int(name.removeprefix("n"))
-    client = await cluster.connect(namespace, n=leader % 3 + 1)
-    async with worker(client):
-        # The worker's polls keep the cutover in this phase for a moment.
-        await client.get_workflow_handle("open").signal("add", "before")
-        cluster.rpc("CutOverMigration", namespace=namespace, pauseMax="60s", quiet="0s")
-        await migrate.until(lambda status: status["phase"] != "copying", "the cutover")
-        cluster.kill(leader)
-        try:
-            await client.get_workflow_handle("open").signal("add", "after")
-            await migrate.until(lambda status: status["phase"] == "watching", "the commit")
-            assert await client.get_workflow_handle("open").result() == ["before", "after"]
-        finally:
-            await asyncio.to_thread(cluster.start_all)
 
 
 async def test_settings_that_no_listing_shows_are_overridden(cluster, temporal, namespace, migrate):
@@ -384,3 +336,55 @@ async def test_the_console_shows_a_migration_and_cuts_it_over(cluster, temporal,
         await page.reload()
         await expect(card).to_contain_text("This cluster owns the namespace", timeout=TIMEOUT * 1000)
         await browser.close()
+
+
+async def test_a_direct_writer_blocks_the_cutover_and_is_reported_after_it(three_nodes, temporal, namespace):
+    cluster, migrate = three_nodes, Migration(three_nodes, temporal, namespace)
+    straggler = await temporal.connect(namespace, identity="straggler")
+    await begin(straggler, "order", count=9)
+    await migrate.listed(1)
+    assert direct_writers(await migrate.start("--wait")) == []
+    moved = await cluster.connect(namespace, identity="moved")
+    await moved.get_workflow_handle("order").signal("add", "forwarded")
+    await straggler.get_workflow_handle("order").signal("add", "direct")
+    await begin(await temporal.connect(namespace, identity="starter"), "other")
+    # Neither is hidden by a client with the same identity that has moved.
+    for identity, workflow_id in [("straggler", "order"), ("starter", "other")]:
+        await (await cluster.connect(namespace, identity=identity)).get_workflow_handle(workflow_id).signal("add", "ok")
+
+    assert "directly" in await migrate("cutover", "--max-pause=60s", "--quiet-for=1h", succeeds=False)
+    status = await migrate("status")
+    assert status["phase"] == "copying"
+    assert [it["subject"] for it in direct_writers(status)] == ["client starter", "client straggler"]
+
+    assert direct_writers(await migrate("cutover", *PATIENT, "--watch-for=1m")) == []
+    assert len((await moved.get_workflow_handle("order").fetch_history()).events) == 5
+    await straggler.get_workflow_handle("order").signal("add", "lost")
+    [finding] = direct_writers(await migrate.until(direct_writers, "the late write"))
+    assert "order" in finding["message"]
+    await until(lambda: "straggler" in cluster.cli("cluster", "status"), "the problem", interval=0.3)
+    await until(lambda: f'migration_late_writes{{namespace="{namespace}"}} 1' in metrics(cluster), "the gauge")
+
+
+@pytest.mark.long
+async def test_a_cutover_outlives_the_node_that_began_it(three_nodes, temporal, namespace):
+    cluster, migrate = three_nodes, Migration(three_nodes, temporal, namespace)
+    client = await temporal.connect(namespace)
+    await begin(client, "open")
+    await migrate.start("--wait")
+    [meta] = [it for it in cluster.rpc("ClusterStatus", overview=True)["overview"]["groups"] if it.get("isMeta")]
+    [name] = [it["name"] for it in cluster.rpc("ClusterStatus")["members"] if it["nodeId"] == meta["leader"]]
+    leader = int(name.removeprefix("n"))
+    client = await cluster.connect(namespace, n=leader % 3 + 1)
+    async with worker(client):
+        # The worker's polls keep the cutover in this phase for a moment.
+        await client.get_workflow_handle("open").signal("add", "before")
+        cluster.rpc("CutOverMigration", namespace=namespace, pauseMax="60s", quiet="0s")
+        await migrate.until(lambda status: status["phase"] != "copying", "the cutover")
+        cluster.kill(leader)
+        try:
+            await client.get_workflow_handle("open").signal("add", "after")
+            await migrate.until(lambda status: status["phase"] == "watching", "the commit")
+            assert await client.get_workflow_handle("open").result() == ["before", "after"]
+        finally:
+            await asyncio.to_thread(cluster.start_all)

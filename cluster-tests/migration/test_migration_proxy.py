@@ -28,6 +28,11 @@ LONG = {"timeout": timedelta(seconds=TIMEOUT)}
 CUTOVER = "--quiet-for=0s", "--max-pause=30s", "--ignore-direct-workers"
 
 
+@pytest.fixture
+def cluster(three_nodes):
+    return three_nodes
+
+
 @workflow.defn
 class Basket:
     def __init__(self):

@@ -8,7 +8,7 @@ from harness.proxy import proxy
 
 
 def test_this_cluster_is_not_taken_for_temporal(cluster, temporal, namespace):
-    ours = f"--temporal-address={cluster.address(2)}", f"--temporal-tls-ca-path={cluster.certs / 'ca.crt'}"
+    ours = f"--temporal-address={cluster.address()}", f"--temporal-tls-ca-path={cluster.certs / 'ca.crt'}"
     ours += (f"--temporal-api-key={cluster.admin_key}",)
     theirs = f"--temporal-address={temporal.address}"
     cluster.migrate("start", namespace, theirs)

@@ -210,7 +210,7 @@ async def test_an_archived_failure_can_be_restored_and_reset(cluster, monkeypatc
             await failed.result()
     before, archive = await events_of(client, "failed"), ("--from-archive", f"file://{cluster.directory}/archive")
     by_query = *archive, "--source-namespace", name, "--query", "ExecutionStatus = 'Failed'"
-    await until(lambda: restore(cluster, other, *by_query) == (1, 0), "the archival")
+    await until(lambda: restore(cluster, other, *by_query) == (1, 0), "the archival", interval=0.5)
     assert await events_of(await cluster.connect(other), "failed") == before
 
     await delete(cluster, client, "failed")

@@ -61,7 +61,7 @@ async def has_times(client, name, expected):
         assert await times_of(client, name) == expected
         return True
 
-    await until(check, f"the runs of {name}")
+    await until(check, f"the runs of {name}", interval=0.5)
 
 
 async def roll_back(migrate):
@@ -90,7 +90,7 @@ async def test_an_export_keeps_limits_pauses_and_delayed_times(cluster, temporal
         assert (described.raw_description.info.buffer_size, described.info.num_actions) == (0, 2)
         return len(await times_of(there, "three")) == 3
 
-    await until(has_used_its_actions, "three runs")
+    await until(has_used_its_actions, "three runs", interval=0.3)
     await has_times(there, "delayed", [due])
     described = await there.get_schedule_handle("halted").describe()
     assert (described.schedule.state.note, described.info.num_actions) == ("incident", 0)
@@ -139,7 +139,7 @@ async def test_a_long_cutover_loses_no_time_to_jitter_the_catchup_window_or_an_o
         assert times == list(range(times[0], times[-1] + 1, 6))
         return times[-1] > ended
 
-    await until(have_run, "the delayed times")
+    await until(have_run, "the delayed times", interval=0.5)
     for name in "brief", "busy":
         await here.get_schedule_handle(name).delete()
 

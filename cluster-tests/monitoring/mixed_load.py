@@ -150,7 +150,8 @@ class MixedLoad:
         cluster.get(2, "http", "/api/v1/namespaces", key="wrong")
         for namespace in ("default", "missing"):
             path = f"/namespaces/{namespace}/task-queues/{QUEUE}/nexus-services/Echo/echo"
-            cluster.get(2, "http", path, body=b'"hello"')
+            # Without a timeout, a call that the worker's shutdown leaves unanswered delays `stop` by a minute.
+            cluster.get(2, "http", path, body=b'"hello"', headers={"Request-Timeout": "10s"})
         for port in ("api", "internal"):
             with socket.create_connection(("127.0.0.1", cluster.ports[2][port])) as plaintext:
                 plaintext.sendall(b"GET / HTTP/1.1\r\nHost: not-tls\r\n\r\n")

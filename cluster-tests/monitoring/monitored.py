@@ -45,10 +45,10 @@ class MonitoredCluster(Cluster):
     def __init__(self):
         super().__init__(dynamic_config="history.archivalProcessorArchiveDelay: [{value: 1s}]\n")
 
-    def get(self, n, port, path, key=None, body=None):
+    def get(self, n, port, path, key=None, body=None, headers=None):
         """Returns the status and the body of a response. The default key is the admin's. A JSON `body` is posted."""
-        headers = {"Authorization": f"Bearer {key or self.admin_key}", "Content-Type": "application/json"}
-        request = urllib.request.Request(f"https://{self.address(n, port)}{path}", body, headers)
+        defaults = {"Authorization": f"Bearer {key or self.admin_key}", "Content-Type": "application/json"}
+        request = urllib.request.Request(f"https://{self.address(n, port)}{path}", body, defaults | (headers or {}))
         try:
             with self.http.open(request, timeout=TIMEOUT) as response:
                 return response.status, response.read().decode()

@@ -3,6 +3,7 @@
 Each scenario is a cluster of its own in the same Prometheus, so a rule that mixes up clusters fails too.
 """
 
+import functools
 import json
 import re
 import subprocess
@@ -282,13 +283,18 @@ def test_every_alert_links_to_a_complete_runbook_entry():
             assert f"**{part}.**" in entries[name], (name, part)
 
 
+@functools.cache
+def help_text(*words):
+    return subprocess.run([PROGRAM, *words, "--help"], capture_output=True, text=True, timeout=TIMEOUT).stdout
+
+
 def test_the_runbooks_commands_and_flags_exist():
     runbook = (ROOT / "docs" / "operate" / "runbook.md").read_text()
     for command in set(re.findall(r"`bristlecone ([^`]+)`", runbook)):
         words = re.match(r"[a-z][a-z-]*(?: [a-z][a-z-]*(?= |$))*", command)[0].split()
-        result = subprocess.run([PROGRAM, *words, "--help"], capture_output=True, text=True, timeout=TIMEOUT)
-        assert f"Usage: bristlecone {' '.join(words)}" in result.stdout, command
-        assert all(flag in result.stdout for flag in re.findall(r"--[a-z-]+", command)), command
+        text = help_text(*words)
+        assert f"Usage: bristlecone {' '.join(words)}" in text, command
+        assert all(flag in text for flag in re.findall(r"--[a-z-]+", command)), command
 
 
 def test_rules_and_dashboard_use_only_documented_metrics():

@@ -11,10 +11,12 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from harness import PROGRAM, TIMEOUT, Cluster, eventually, unique
+from harness import TIMEOUT, Cluster, eventually, unique
 from harness.cluster import SETTINGS
 
 CALLBACK_INTERVAL = "component.callbacks.retryPolicy.maxInterval=2s"
+# Seconds between the checks of a wait that takes several seconds. Each check runs the CLI or reads all metrics.
+SLOW_POLL = 0.3
 
 
 class Site(Cluster):
@@ -55,7 +57,7 @@ class Site(Cluster):
             return True
 
         self.restart(1)
-        eventually(check, text)
+        eventually(check, text, interval=SLOW_POLL)
 
     def promote(self, *flags, **options):
         promoted = self.json("standby", "promote", "--yes", *flags, **options)
@@ -65,7 +67,7 @@ class Site(Cluster):
     def take_over(self, other):
         """Replaces a running cluster, and waits until that has stopped."""
         assert self.json("cluster", "resume", "--take-over", other.id, "--force")["takeover_recorded"]
-        eventually(lambda: self.id in other.problems(), "the other cluster to stop")
+        eventually(lambda: self.id in other.problems(), "the other cluster to stop", interval=SLOW_POLL)
 
     def problems(self):
         return self.cli("cluster", "health", "--allow-too-few-nodes", succeeds=False)
@@ -77,7 +79,7 @@ class Site(Cluster):
     def await_gauge(self, name, value):
         # The help of a gauge can begin with a number too, so this compares whole lines.
         line = f"{name} {value}"
-        eventually(lambda: line in self.get("/metrics").splitlines(), line, retry_on=OSError)
+        eventually(lambda: line in self.get("/metrics").splitlines(), line, interval=SLOW_POLL, retry_on=OSError)
 
 
 class Sites(ExitStack):

@@ -32,6 +32,8 @@ FEATURES = {
     "history.workflowIdReuseMinimalInterval": "0s",
 }
 SETTINGS = FEATURES | {
+    # A takeover waits for one and a half of these intervals.
+    "bristlecone.backupPointInterval": "1s",
     "bristlecone.resetChunkEvents": CHUNK_EVENTS,
     "component.nexusoperations.request.timeout": "120s",
     "history.enableSignalWithStartFromWorkflow": True,

@@ -217,7 +217,7 @@ class Check:
             self.require_no_effect()
 
     def await_effect(self):
-        eventually(self.attempt.has_effect, "the effect")
+        eventually(self.attempt.has_effect, "the effect", interval=0.3)
         if self.expected == "queue":
             eventually(self.is_queued, "the start queue")
         if self.row["audit"] == "call" or (self.row["audit"] == "step" and not self.scene.namespace.is_temporals):

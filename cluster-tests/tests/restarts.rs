@@ -9,6 +9,7 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::balancer::Balancer;
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::program::Program;
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::{FEATURE_LEVEL_MAX as OLD, FEATURE_LEVEL_TEST as NEW};
 use bristlecone_tier::tier;
@@ -134,7 +135,7 @@ impl Deployment {
         let api = &self.api;
         for (queue, before) in QUEUES.iter().zip(&mut self.completed) {
             let query = format!("TaskQueue = '{queue}' AND ExecutionStatus = 'Completed'");
-            *before = until(&format!("progress on {queue}"), TIMEOUT, || async {
+            *before = until_costly(&format!("progress on {queue}"), TIMEOUT, || async {
                 let now = api.count(&query).await?;
                 ensure!(now > *before, "{now} workflows have completed");
                 Ok(now)

@@ -63,7 +63,7 @@ def backfill(c):
 def overlap(c, policy, event):
     create_paused(c)
     c.namespace.PatchSchedule(schedule_id=c.id, patch=TRIGGER)
-    c.subject.run_id = eventually(partial(has_run, c), "the first run")[0].execution.run_id
+    c.subject.run_id = eventually(partial(has_run, c), "the first run", interval=0.3)[0].execution.run_id
     change = {"trigger_immediately": {"overlap_policy": f"SCHEDULE_OVERLAP_POLICY_{policy}"}}
     return patch(c, change, c.subject.gets(event))
 

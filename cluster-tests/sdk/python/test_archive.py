@@ -9,7 +9,7 @@ import pytest
 from temporalio.client import WorkflowHistory
 from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
 from temporalio.service import RPCError, RPCStatusCode
-from temporalio.worker import Replayer
+from temporalio.worker import Replayer, UnsandboxedWorkflowRunner
 
 import workflows
 from conftest import make_worker, rpc_error, until
@@ -98,6 +98,7 @@ async def test_archived_workflows_are_shown_listed_exported_and_replayed(name, t
     paths = await run(PROGRAM, "archive", "export", "--from", uri, "--query", query, "--dir", tmp_path / "export")
     exported = {Path(path).name.split("_")[0]: Path(path).read_text() for path in paths.splitlines()}
     assert {id: WorkflowHistory.from_json(id, text) for id, text in exported.items()} == histories
-    replayer = Replayer(workflows=[workflows.Account, workflows.Greeting, workflows.Failing])
+    kinds = [workflows.Account, workflows.Greeting, workflows.Failing]
+    replayer = Replayer(workflows=kinds, workflow_runner=UnsandboxedWorkflowRunner())
     for id, text in exported.items():
         await replayer.replay_workflow(WorkflowHistory.from_json(id, text))

@@ -4,7 +4,7 @@ import asyncio
 from datetime import timedelta
 
 from temporalio.client import Client
-from temporalio.worker import Replayer
+from temporalio.worker import Replayer, UnsandboxedWorkflowRunner
 
 import workflows
 from conftest import NODES, make_worker, until
@@ -23,11 +23,12 @@ async def test_every_node_returns_the_same_history(client, clients, worker, name
 
 async def test_histories_replay(client, worker, name):
     """The SDK's replayer accepts the histories that the server wrote."""
+    replayer = Replayer(workflows=workflows.ALL, workflow_runner=UnsandboxedWorkflowRunner())
     for workflow, args in [(Greeting, ["World"]), (Timers, []), (LocalActivities, []), (Parent, [name])]:
         workflow_id = f"{name}-{workflow.__name__}"
         handle = await client.start_workflow(workflow.run, args=args, id=workflow_id, task_queue=name)
         await handle.result()
-        await Replayer(workflows=workflows.ALL).replay_workflow(await handle.fetch_history())
+        await replayer.replay_workflow(await handle.fetch_history())
 
 
 async def test_each_node_serves_clients_and_workers(clients, name):

@@ -58,7 +58,7 @@ from temporalio.api.workflowservice.v1 import (
 )
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
-from temporalio.worker import Worker
+from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from conftest import NODES, rpc_error, until, wait_until_settled
 from harness import PROGRAM
@@ -102,7 +102,8 @@ class Steps:
 
 
 def steps_worker(client, queue):
-    return Worker(client, task_queue=queue, workflows=[Steps], activities=[step])
+    runner = UnsandboxedWorkflowRunner()
+    return Worker(client, task_queue=queue, workflows=[Steps], activities=[step], workflow_runner=runner)
 
 
 async def describe(client, workflow_id):
@@ -136,7 +137,7 @@ async def wait_for_namespace_removal(client, seconds, **selector):
             return error.status == RPCStatusCode.NOT_FOUND
         return False
 
-    await until(is_removed, seconds=seconds)
+    await until(is_removed, seconds=seconds, interval=0.2)
 
 
 async def test_pause_and_unpause(client, clients, worker_client, name):
@@ -561,19 +562,17 @@ async def test_deleting_a_namespace_removes_all_its_rows(cluster, client, client
     finally:
         await asyncio.to_thread(cluster.restart, 1)
 
-    # Node 1 must replicate the deletion before the other nodes are stopped.
+    # Node 1 must replicate the deletion before the nodes are stopped.
     await asyncio.to_thread(wait_until_settled)
 
     # No node may have any of the namespace's rows left.
-    for node in (3, 2, 1):
-        await asyncio.to_thread(cluster.stop, node)
+    await asyncio.gather(*(asyncio.to_thread(cluster.stop, node) for node in (1, 2, 3)))
     try:
         for node in (1, 2, 3):
             rows = await asyncio.to_thread(count_rows, cluster.data_dir(node), namespace_id)
             assert sum(rows.values()) == 0, (node, rows)
     finally:
-        for node in (1, 2, 3):
-            await asyncio.to_thread(cluster.restart, node)
+        await asyncio.gather(*(asyncio.to_thread(cluster.restart, node) for node in (1, 2, 3)))
 
 
 test_deleting_a_namespace_removes_all_its_rows.timeout_seconds = 300

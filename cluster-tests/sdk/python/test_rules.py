@@ -20,7 +20,7 @@ from temporalio.api.workflowservice.v1 import (
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ApplicationError
 from temporalio.service import RPCError, RPCStatusCode
-from temporalio.worker import Worker
+from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from conftest import rpc_error, until, wait_until_settled
 
@@ -49,7 +49,8 @@ class Order:
 
 
 def order_worker(client, queue):
-    return Worker(client, task_queue=queue, workflows=[Order], activities=[charge])
+    runner = UnsandboxedWorkflowRunner()
+    return Worker(client, task_queue=queue, workflows=[Order], activities=[charge], workflow_runner=runner)
 
 
 def spec(rule_id, predicate, visibility_query="", expires=None):

@@ -51,7 +51,8 @@ async def until_equal(read, expected, seconds=60):
         return found == [expected]
 
     try:
-        await until(is_equal, seconds=seconds)
+        # Most reads are lists, which are expensive.
+        await until(is_equal, seconds=seconds, interval=0.2)
     except AssertionError as error:
         error.add_note(f"expected {expected}, last found {found}")
         raise

@@ -14,6 +14,7 @@ use bristlecone_proto::temporal::api::schedule::v1::{Schedule, ScheduleAction, S
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflow::v1::NewWorkflowExecutionInfo;
 use bristlecone_proto::temporal::api::workflowservice::v1::*;
+use bristlecone_proto::{Message, Name};
 use bytes::Bytes;
 use prost_reflect::MethodDescriptor;
 use tonic::{Code, Status};
@@ -84,32 +85,33 @@ impl Tenant {
     /// Lists the namespace's entities and reads some of its workflows through every node, then deletes the namespace.
     pub async fn verify_and_delete(&self, client: &Client) -> anyhow::Result<()> {
         let namespace = || self.name.clone();
+        let schedules = ListSchedulesRequest {
+            namespace: namespace(),
+            ..Default::default()
+        };
+        read_list::<_, ListSchedulesResponse>(client, &schedules).await?;
+        let activities = ListActivityExecutionsRequest {
+            namespace: namespace(),
+            ..Default::default()
+        };
+        read_list::<_, ListActivityExecutionsResponse>(client, &activities).await?;
+        let operations = ListNexusOperationExecutionsRequest {
+            namespace: namespace(),
+            ..Default::default()
+        };
+        read_list::<_, ListNexusOperationExecutionsResponse>(client, &operations).await?;
+        let deployments = ListWorkerDeploymentsRequest {
+            namespace: namespace(),
+            ..Default::default()
+        };
+        read_list::<_, ListWorkerDeploymentsResponse>(client, &deployments).await?;
+
         for node in client.nodes() {
             let describe = DescribeNamespaceRequest {
                 namespace: namespace(),
                 ..Default::default()
             };
             readable::<DescribeNamespaceResponse>(client.call(node, &describe).await)?;
-            let schedules = ListSchedulesRequest {
-                namespace: namespace(),
-                ..Default::default()
-            };
-            readable::<ListSchedulesResponse>(client.call(node, &schedules).await)?;
-            let activities = ListActivityExecutionsRequest {
-                namespace: namespace(),
-                ..Default::default()
-            };
-            readable::<ListActivityExecutionsResponse>(client.call(node, &activities).await)?;
-            let operations = ListNexusOperationExecutionsRequest {
-                namespace: namespace(),
-                ..Default::default()
-            };
-            readable::<ListNexusOperationExecutionsResponse>(client.call(node, &operations).await)?;
-            let deployments = ListWorkerDeploymentsRequest {
-                namespace: namespace(),
-                ..Default::default()
-            };
-            readable::<ListWorkerDeploymentsResponse>(client.call(node, &deployments).await)?;
             let list = ListWorkflowExecutionsRequest {
                 namespace: namespace(),
                 page_size: LISTED_MAX,
@@ -192,9 +194,15 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// Creates a fixture. Switches to a new namespace if the RPC may have deprecated the current namespace or paused
-    /// its activities.
-    pub async fn create(client: &Client, tenant: &mut Tenant, method: &MethodDescriptor) -> anyhow::Result<Self> {
+    pub async fn create(client: &Client, tenant: &Tenant, method: &MethodDescriptor) -> anyhow::Result<Self> {
+        Self::create_in(client, &tenant.name, method)
+            .await
+            .context("cannot create a fixture")
+    }
+
+    /// Creates the fixture for the next request. Switches to a new namespace if the RPC may have deprecated the current
+    /// namespace or paused its activities.
+    pub async fn renew(client: &Client, tenant: &mut Tenant, method: &MethodDescriptor) -> anyhow::Result<Self> {
         let changes_namespace = ["Namespace", "Rule", "Batch"]
             .iter()
             .any(|noun| method.name().contains(noun));
@@ -203,9 +211,7 @@ impl Fixture {
                 .verify_and_delete(client)
                 .await?;
         }
-        Self::create_in(client, &tenant.name, method)
-            .await
-            .context("cannot create a fixture")
+        Self::create(client, tenant, method).await
     }
 
     async fn create_in(client: &Client, namespace: &str, method: &MethodDescriptor) -> anyhow::Result<Self> {
@@ -461,6 +467,18 @@ impl Fixture {
             ..Default::default()
         })
     }
+}
+
+/// Reads a list through every node, unless it is empty. All nodes ask the same shards, so they would only repeat the
+/// search.
+async fn read_list<Q: Name, A: Message + Default + PartialEq>(client: &Client, request: &Q) -> anyhow::Result<()> {
+    for node in client.nodes() {
+        let response = readable::<A>(client.call(node, request).await)?;
+        if response == Some(A::default()) {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Describes a workflow and reads all of its history.

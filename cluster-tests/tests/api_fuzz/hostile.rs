@@ -16,8 +16,8 @@ use bristlecone_cluster_tests::jwt::TokenIssuer;
 use bristlecone_cluster_tests::limits::Limit;
 use bristlecone_cluster_tests::mode::{is_full, setting};
 use bristlecone_cluster_tests::node::free_port;
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, until, within};
+use bristlecone_cluster_tests::wait::{sleep_for, until_costly};
+use bristlecone_cluster_tests::{Cluster, within};
 use bristlecone_proto::Message;
 use bristlecone_proto::admin::{ListConcurrencyLimitsRequest, ListConcurrencyLimitsResponse};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
@@ -113,7 +113,7 @@ async fn hostile_callers_harm_nobody_else() {
     let client =
         |permission: &str| Client::new(&cluster.addresses()).with_token(issuer.token(permission, &[permission]));
     let root = issuer.token("root", &["temporal-system:admin"]);
-    let before = until("balanced leaders", RECOVERY_TIMEOUT, || async {
+    let before = until_costly("balanced leaders", RECOVERY_TIMEOUT, || async {
         terms(&cluster, &root)
     })
     .await;

@@ -29,11 +29,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, shard_of};
 use bristlecone_cluster_tests::mode::{is_full, setting};
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{sleep_for, until_costly};
 use bristlecone_proto::API_DESCRIPTORS;
 use bristlecone_tier::tier;
 use futures::{StreamExt, stream};
@@ -140,14 +140,14 @@ async fn no_request_harms_the_cluster() {
         "too few RPCs accepted a request"
     );
 
-    until("the removal of all fuzzed namespaces", 4 * RECOVERY_TIMEOUT, || async {
+    until_costly("the removal of all fuzzed namespaces", 4 * RECOVERY_TIMEOUT, || async {
         let left = fixture::tenants_left(&client).await?;
         ensure!(left.is_empty(), "{left:?}");
         Ok(())
     })
     .await;
     for (command, arguments) in [("cluster", ["health"]), ("visibility", ["verify"])] {
-        until(command, RECOVERY_TIMEOUT, || async {
+        until_costly(command, RECOVERY_TIMEOUT, || async {
             let output = cluster.command(1, command, &arguments);
             if output.status.success() { Ok(()) } else { Err(output) }
         })
@@ -224,7 +224,7 @@ async fn send_requests(
     }
     report.is_served = true;
     let mut tenant = Tenant::register(client, method).await?;
-    let mut fixture = Fixture::create(client, &mut tenant, method).await?;
+    let mut fixture = Fixture::create(client, &tenant, method).await?;
     let mut accepted = Vec::<Fields>::new();
     let mut rejected = Vec::<Fields>::new();
     while report.sent < inputs || (report.accepted == 0 && report.sent < ATTEMPTS_MIN) {
@@ -255,7 +255,7 @@ async fn send_requests(
                 }
                 if !is_read_only(method) {
                     fixture.verify(client).await?;
-                    fixture = Fixture::create(client, &mut tenant, method).await?;
+                    fixture = Fixture::renew(client, &mut tenant, method).await?;
                 }
             }
             Err(status) => {
@@ -273,7 +273,7 @@ async fn send_requests(
                 // Even a rejected completion consumes its task, so the next request needs a new fixture.
                 if fixture.has_token() {
                     fixture.verify(client).await?;
-                    fixture = Fixture::create(client, &mut tenant, method).await?;
+                    fixture = Fixture::renew(client, &mut tenant, method).await?;
                 }
             }
         }

@@ -148,7 +148,7 @@ async fn flood<'a>(api: &Api, message: &str, send: impl Fn() -> Outcome<'a>) {
         .expect("the quiet namespace is served");
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn waiting_calls_end_on_every_node_when_their_namespace_is_deleted() {
     const NAME: &str = "recreated";
     let mut cluster = Cluster::unstarted("deleted-waits", 3);

@@ -15,6 +15,7 @@ use bristlecone_cluster_tests::archival::{
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, shard_of};
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::node::free_port;
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, ObjectStore, scrape, until};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{
@@ -110,7 +111,7 @@ async fn every_way_of_closing_archives_the_run_before_its_retention_ends() {
     assert_eq!(archived_run_ids(&api).await, closed);
 }
 
-#[tier(ci, needs(temporal_cli))]
+#[tier(ci, idle, needs(temporal_cli))]
 async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     let mut cluster = Cluster::unstarted("archival-outage", 1);
     let root = archival::shared_directory(&mut cluster);
@@ -142,7 +143,7 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
         "workflow start -n other -w kept --type W --task-queue q --run-timeout 1ms",
     )
     .await;
-    until("the other namespace's run to be purged", RECOVERY_TIMEOUT, || async {
+    until_costly("the other namespace's run to be purged", RECOVERY_TIMEOUT, || async {
         let listed = stdout(&temporal(&address, "workflow count -n other"));
         if listed.trim() == "Total: 0" {
             Ok(())
@@ -155,7 +156,7 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     assert!(count_histories(&Directory::new(root).path) >= 1);
     assert!(is_stored(&api, "kept", &kept).await);
 
-    until("the remedy in the status table", RECOVERY_TIMEOUT, || async {
+    until_costly("the remedy in the status table", RECOVERY_TIMEOUT, || async {
         let table = cluster.command(1, "archive", &["status"]);
         let has_remedy = stdout(&table).contains("mount the same shared storage");
         if table.status.code() == Some(2) && has_remedy {
@@ -166,7 +167,7 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     })
     .await;
     wait_for_warning(&cluster, "archival of namespace default is failing (backlog: 2").await;
-    until("the metrics", RECOVERY_TIMEOUT, || async {
+    until_costly("the metrics", RECOVERY_TIMEOUT, || async {
         let metric = async |name| scrape::metric(port, &format!("{name}{{namespace=\"default\"}}")).await;
         ensure!(metric("archival_backlog_runs").await == Some(2.0));
         ensure!(metric("archival_oldest_age_seconds").await > Some(0.0));
@@ -200,7 +201,7 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     store.stop();
     close_run(&api, "not archived", &()).await;
     wait_temporal_done(&address, "operator namespace delete -n default --yes", "not found").await;
-    until("the namespace and its backlog to be gone", RECOVERY_TIMEOUT, || async {
+    until_costly("the namespace and its backlog to be gone", RECOVERY_TIMEOUT, || async {
         let status: Value = serde_json::from_slice(&cluster.cli(1, &["health", "-o", "json"]).stdout)?;
         let listed = stdout(&cluster.command(1, "archive", &["status"]));
         ensure!(status["archival_warnings"] == Value::Array(Vec::new()), "{status}");
@@ -212,7 +213,7 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     assert_eq!(count_histories(&store.path), 1);
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_corrupt_run_is_kept_and_does_not_hold_up_the_others() {
     let mut cluster = Cluster::unstarted("archival-corrupt", 1);
     let store = Directory::new(archival::shared_directory(&mut cluster));
@@ -395,7 +396,7 @@ fn is_failing(status: &Value) -> bool {
 
 /// Waits until `cluster health` calls the cluster healthy, with a warning that contains `text`.
 async fn wait_for_warning(cluster: &Cluster, text: &str) {
-    until(text, RECOVERY_TIMEOUT, || async {
+    until_costly(text, RECOVERY_TIMEOUT, || async {
         let output = cluster.cli(1, &["health"]);
         if output.status.success() && stdout(&output).contains(text) {
             Ok(())

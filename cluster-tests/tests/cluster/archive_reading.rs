@@ -33,7 +33,7 @@ const LONG_RETENTION: Duration = Duration::from_secs(3_600);
 /// A workflow id that must not become part of a path.
 const HOSTILE_ID: &str = "../../-x/ü *";
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn histories_are_read_from_the_archive_after_retention() {
     let mut cluster = Cluster::unstarted("archived-histories", 1);
     let uri = archival::shared_directory(&mut cluster);
@@ -126,7 +126,7 @@ async fn histories_are_read_from_the_archive_after_retention() {
     assert_eq!(code(list_page(&api, "", Bytes::new()).await), Code::InvalidArgument);
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn records_are_listed_and_the_archive_is_verified_and_exported() {
     let mut cluster = Cluster::unstarted("archived-records", 1);
     let uri = archival::shared_directory(&mut cluster);
@@ -193,7 +193,7 @@ async fn records_are_listed_and_the_archive_is_verified_and_exported() {
     assert_verified_and_exported(&histories, &records, &namespace_id);
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn an_encrypted_archive_is_readable_only_with_its_key() {
     let mut cluster = Cluster::unstarted("encrypted-archive", 1);
     let uri = archival::shared_directory(&mut cluster);

@@ -12,6 +12,7 @@ use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, connect, 
 use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::node::{Node, free_port};
 use bristlecone_cluster_tests::object_store::ObjectStore;
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_cluster_tests::{Cluster, scrape, until};
 use bristlecone_proto::admin::TransferLeaderRequest;
@@ -198,7 +199,7 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
     assert!(backups.verify_all() >= 2);
 }
 
-#[tier(ci, slow)]
+#[tier(ci, idle, slow)]
 async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes() {
     let mut cluster = Cluster::unstarted("backup-gap", 1);
     let store = ObjectStore::directory();
@@ -250,7 +251,7 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
         "{status:#}"
     );
     assert!(backups.verify_all() >= 2);
-    until("the metrics", RECOVERY_TIMEOUT, || async {
+    until_costly("the metrics", RECOVERY_TIMEOUT, || async {
         for name in ["backup_gaps", "backup_points", "backup_pause_seconds_count"] {
             ensure!(scrape::metric(port, name).await >= Some(1.0), "{name}");
         }
@@ -271,7 +272,7 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
         .schedule(&cluster, &["--continuous", "--keep", "1s", "--force"])
         .await;
     let old_base = first["last_run"]["base"].as_str().expect("a base");
-    until("the unencrypted backups to be pruned", RECOVERY_TIMEOUT, || async {
+    until_costly("the unencrypted backups to be pruned", RECOVERY_TIMEOUT, || async {
         ensure!(
             store
                 .files("backups")
@@ -292,7 +293,7 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
     assert!(backups.verify_all() >= 1);
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_copy_of_the_disks_is_reported_and_spoils_no_backup() {
     let (mut cluster, _store, backups) = single_node("backup-copy", &[]).await;
     backups.run(&cluster, &[]).await;
@@ -313,7 +314,7 @@ async fn a_copy_of_the_disks_is_reported_and_spoils_no_backup() {
     assert_eq!(restored_workflows(&backups).await, 12);
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn damage_is_found_reported_and_replaced() {
     let port = free_port();
     let (cluster, store, backups) = single_node("backup-damage", &[&format!("--metrics-port={port}")]).await;
@@ -371,7 +372,7 @@ async fn damage_is_found_reported_and_replaced() {
     assert_eq!(backups.verify_all(), 1);
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn schedule_changes_are_guarded_and_old_bases_expire() {
     let (cluster, store, backups) = single_node("backup-retention", &[]).await;
     let settings = backups.schedule(&cluster, &["--continuous", "--keep", "7d"]).await;
@@ -584,7 +585,7 @@ async fn restored_workflows(backups: &Backups) -> i64 {
 }
 
 async fn wait_metric(port: u16, name: &str, expected: f64) {
-    until(name, RECOVERY_TIMEOUT, || async {
+    until_costly(name, RECOVERY_TIMEOUT, || async {
         let value = scrape::metric(port, name).await;
         if value == Some(expected) { Ok(()) } else { Err(value) }
     })
@@ -616,7 +617,7 @@ async fn wait_error(cluster: &Cluster, arguments: &[&str], message: &str) {
 
 /// Waits until `cluster health` shows a warning.
 async fn wait_warning(cluster: &Cluster, warning: &str) {
-    until(warning, RECOVERY_TIMEOUT, || async {
+    until_costly(warning, RECOVERY_TIMEOUT, || async {
         let health = stdout(&cluster.cli(1, &["health"]));
         ensure!(health.contains(&format!("warning: {warning}")), "{health}");
         Ok(())

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::mode::is_full;
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::batch::v1::{BatchOperationReset, BatchOperationSignal};
 use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
@@ -83,7 +84,7 @@ async fn reset_job_survives_crash(cluster: &mut Cluster, api: &Api, workflows: i
         .await
         .expect("started");
     assert_eq!(wait_for_counts(api, "reset").await, (workflows, 0));
-    until("the new runs to close", TIMEOUT, || async {
+    until_costly("the new runs to close", TIMEOUT, || async {
         let open = api
             .count("TaskQueue = 'batch' AND ExecutionStatus = 'Running'")
             .await

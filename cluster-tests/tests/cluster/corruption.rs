@@ -12,28 +12,25 @@ use bristlecone_tier::tier;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Also covers a corrupt identity, which has the same remedy.
 #[tier(ci, idle)]
 async fn corrupt_log_is_detected() {
     let mut cluster = Cluster::start("log", 3).await;
     let histories = write(&cluster).await;
     cluster.node(3).stop().await;
+
+    let identity = cluster.node(3).data_dir().join("identity");
+    let intact = fs::read(&identity).expect("readable");
+    flip(&identity, 20);
+    assert_start_fails(&mut cluster, &identity).await;
+    fs::write(&identity, intact).expect("writable");
+
     let segment = first_file(&cluster.node(3).data_dir().join("log"), |bytes| {
         bytes.iter().any(|byte| *byte != 0)
     });
     // Corrupt data that was synced long ago. Corruption at the end would look like a torn write.
     flip(&segment, 4_500);
     assert_start_fails(&mut cluster, &segment).await;
-    replace(&mut cluster, &histories).await;
-}
-
-#[tier(ci, idle)]
-async fn corrupt_identity_is_detected() {
-    let mut cluster = Cluster::start("identity", 3).await;
-    let histories = write(&cluster).await;
-    cluster.node(3).stop().await;
-    let identity = cluster.node(3).data_dir().join("identity");
-    flip(&identity, 20);
-    assert_start_fails(&mut cluster, &identity).await;
     replace(&mut cluster, &histories).await;
 }
 

@@ -11,6 +11,7 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::scrape::metric;
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, Node, until, within};
 use bristlecone_tier::tier;
 use futures::future::join_all;
@@ -37,7 +38,7 @@ async fn assert_serves(node: &Node, id: &str) {
 }
 
 async fn wait_metric(port: u16, name: &str, holds: fn(f64) -> bool) {
-    until(name, RECOVERY_TIMEOUT, || async {
+    until_costly(name, RECOVERY_TIMEOUT, || async {
         let value = metric(port, name).await;
         if value.is_some_and(holds) { Ok(()) } else { Err(value) }
     })

@@ -8,6 +8,7 @@ use anyhow::ensure;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::preload::FakeDns;
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, scrape, until};
 use bristlecone_tier::tier;
 
@@ -137,7 +138,7 @@ async fn a_file_that_would_stop_a_restart_makes_the_cluster_unhealthy() {
 
 /// Waits until `cluster health` fails with a report that contains `problem`, and returns the report.
 async fn wait_unhealthy(cluster: &Cluster, number: usize, problem: &str) -> String {
-    until(problem, RECOVERY_TIMEOUT, || async {
+    until_costly(problem, RECOVERY_TIMEOUT, || async {
         let output = cluster.cli(number, &["health"]);
         let report = stdout(&output);
         let mut problems = report.lines().filter(|line| !line.starts_with("warning"));

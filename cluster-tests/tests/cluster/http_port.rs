@@ -18,7 +18,7 @@ use tower::ServiceExt;
 const WORKFLOW: &str = "/api/v1/namespaces/default/workflows/w";
 const START: &str = r#"{"workflowType":{"name":"t"},"taskQueue":{"name":"q"},"requestId":"r"}"#;
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn calls_are_encrypted_authorized_and_attributed() {
     let mut cluster = Cluster::secured("http-secured", 1);
     let audit = cluster.node(1).dir.join("audit.log");
@@ -84,7 +84,7 @@ async fn calls_are_encrypted_authorized_and_attributed() {
     .await;
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn the_port_follows_the_life_of_its_node() {
     let mut cluster = Cluster::unstarted("http-life", 1);
     let address = cluster.http_address(1);

@@ -319,7 +319,7 @@ async fn a_staged_reset_reapplies_a_chain_of_runs_and_remembers_cold_ids() {
     );
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_workflow_task_outlasts_its_timeout_while_its_worker_pages() {
     const TIMEOUT: Duration = Duration::from_secs(4);
     const PAGES: u32 = 25;

@@ -11,7 +11,7 @@ use bristlecone_cluster_tests::backup::{self, Backups};
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, archival, scrape, until};
+use bristlecone_cluster_tests::{Cluster, archival, scrape};
 use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::DescribeNamespaceRequest;
@@ -24,7 +24,7 @@ const CALLS: usize = 20;
 /// Rows and bytes. One pass over the runs of the large store would read at least twice as many.
 const JOB_READS_MAX: [f64; 2] = [1_000.0, 100_000.0];
 
-#[tier(ci, slow)]
+#[tier(ci, idle, slow)]
 async fn reads_do_not_grow_with_the_store() {
     let (small, large) = tokio::join!(measure(RUNS), measure(10 * RUNS));
     println!("rows and bytes read: {small:?} from the small store, {large:?} from the large one");
@@ -127,7 +127,7 @@ async fn read_so_far(cluster: &Cluster, port: u16) -> [f64; 2] {
         // This lookup makes the next sample differ.
         let unknown = other.describe(&rand::random::<u64>().to_string()).await;
         assert_eq!(unknown.expect_err("no such workflow").code(), Code::NotFound);
-        until("a sample", RECOVERY_TIMEOUT, || async {
+        until_costly("a sample", RECOVERY_TIMEOUT, || async {
             ensure!(Some(metric("storage_read_rows").await?) != before, "there is none yet");
             Ok(())
         })

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
 use bristlecone_cluster_tests::node::{StartMode, free_port, server_binary};
 use bristlecone_cluster_tests::scrape::{get, metric};
-use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_cluster_tests::wait::{sleep_for, until_costly};
 use bristlecone_cluster_tests::{Cluster, until, within};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::PollActivityTaskQueueRequest;
@@ -123,7 +123,7 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
             .count();
         assert!(open < OPEN_FILES * 3 / 4, "{open} open files leave too few for storage");
     }
-    until("cluster health", TIMEOUT, || async {
+    until_costly("cluster health", TIMEOUT, || async {
         let output = cluster.cli(1, &["health"]);
         output.status.success().then_some(()).ok_or(output)
     })
@@ -178,7 +178,7 @@ async fn operators_are_served_while_every_connection_is_busy() {
     assert!(Http2::connect(&address).await.is_served(1).await);
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn unfinished_handshakes_are_closed_on_every_port() {
     // The second node has no cluster to join, and waits for an operator on its API port.
     let mut cluster = Cluster::unstarted("handshakes", 2);
@@ -228,7 +228,7 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
         .expect("hung scrapers do not block probes");
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn accept_errors_cause_no_busy_loop_or_exit() {
     let server = DevServer::start(&[]).await;
     let limit = getrlimit(Resource::Nofile).maximum;
@@ -268,7 +268,7 @@ async fn accept_errors_cause_no_busy_loop_or_exit() {
     );
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn old_connection_gets_goaway_and_its_calls_finish() {
     let mut cluster = Cluster::unstarted("age", 1);
     let port = free_port();
@@ -319,7 +319,7 @@ async fn old_connection_gets_goaway_and_its_calls_finish() {
     assert!(metric(port, "listener_goaways{reason=\"age\"}").await >= Some(4.0));
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn idle_and_dead_connections_are_closed() {
     let idle = async {
         let server = DevServer::start(&["frontend.keepAliveMaxConnectionIdle=1"]).await;
@@ -335,7 +335,7 @@ async fn idle_and_dead_connections_are_closed() {
     within("both connections", TIMEOUT, async { tokio::join!(idle, dead) }).await;
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_stopping_node_finishes_calls_within_the_drain_time() {
     let finished = async {
         // The drain duration is longer than the test's timeout. The test therefore fails if the node waits for idle
@@ -402,7 +402,7 @@ async fn hold(address: &str, opening: &[u8], drips: bool) {
 
 async fn wait_closed(metrics_port: u16, port: &str, reason: &str) {
     let series = format!("listener_connections_closed{{port=\"{port}\",reason=\"{reason}\"}}");
-    until(&series, TIMEOUT, || async {
+    until_costly(&series, TIMEOUT, || async {
         metric(metrics_port, &series).await.ok_or("not counted")
     })
     .await;

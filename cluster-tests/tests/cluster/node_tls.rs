@@ -13,6 +13,7 @@ use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::node::{Location, StartMode, free_port, server_binary};
 use bristlecone_cluster_tests::preload::ClockSkew;
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_cluster_tests::{Cluster, scrape, until};
 use bristlecone_proto::node::{FetchAuthority, Hello, request, response};
@@ -27,7 +28,7 @@ use intruder::{ANONYMOUS, Certified, Stolen, verdict};
 const QUEUE: &str = "node-tls";
 const WRONG_TOKEN: &str = "the join token is wrong, expired or revoked";
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn intruders_learn_nothing_and_change_nothing() {
     let mut cluster = Cluster::unstarted("node-tls-intruders", 1);
     let token = generate_token();
@@ -271,7 +272,7 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
     wait_members(&cluster, 3, "built-in").await;
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_plaintext_cluster_turns_tls_on_and_off() {
     let mut cluster = Cluster::first_members("node-tls-convert", 3);
     cluster.start_all();
@@ -324,7 +325,7 @@ async fn a_plaintext_cluster_turns_tls_on_and_off() {
     wait_members(&cluster, 3, "off").await;
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_development_directory_grows_into_a_cluster_with_tls() {
     let mut cluster = Cluster::unstarted("node-tls-dev", 2);
     let token = generate_token();
@@ -443,7 +444,7 @@ async fn wait_nodes(cluster: &Cluster, what: &str, condition: impl Fn(&Value) ->
 }
 
 async fn wait_status(cluster: &Cluster, what: &str, condition: impl Fn(&[Value]) -> bool) -> Vec<Value> {
-    until(what, RECOVERY_TIMEOUT, || async {
+    until_costly(what, RECOVERY_TIMEOUT, || async {
         let status: Value = serde_json::from_slice(&cluster.cli(1, &["ca", "status", "-o", "json"]).stdout)?;
         let nodes = status["nodes"].as_array().expect("a list").clone();
         ensure!(condition(&nodes), "{status}");

@@ -7,6 +7,7 @@ use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, payloads};
 use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, connect, leader_of};
 use bristlecone_cluster_tests::node::{Location, StartMode, server_binary};
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::admin::LeaveNodeRequest;
 use bristlecone_proto::admin::leave_node_request::Step;
@@ -17,7 +18,7 @@ use super::{assert_error, assert_success, json, status_with_leaders, wait_cli_su
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn cli_prints_tables_json_and_exit_codes() {
     let mut cluster = Cluster::start("codes", 3).await;
     // The CLI also checks replication lag, so it may report health later than `Cluster::start` returns.
@@ -29,7 +30,7 @@ async fn cli_prints_tables_json_and_exit_codes() {
         table.contains("LAST SUCCESS") && table.contains("namespace_deletion"),
         "{table}"
     );
-    until("a success of every job, whichever node is asked", TIMEOUT, || async {
+    until_costly("a success of every job, whichever node is asked", TIMEOUT, || async {
         for node in 1..=3 {
             let status: serde_json::Value =
                 serde_json::from_slice(&cluster.cli(node, &["status", "-o", "json"]).stdout)?;
@@ -90,7 +91,7 @@ async fn cli_prints_tables_json_and_exit_codes() {
 
     let lost = cluster.id_of(3).await;
     cluster.node(3).kill();
-    until("an unhealthy status", TIMEOUT, || async {
+    until_costly("an unhealthy status", TIMEOUT, || async {
         let health = cluster.cli(1, &["health", "-o", "json"]);
         ensure!(health.status.code() == Some(2), "still healthy");
         ensure!(
@@ -122,7 +123,7 @@ async fn cli_prints_tables_json_and_exit_codes() {
     assert!(cluster.id_of(3).await > lost);
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn leaders_are_transferred_and_drained() {
     let mut cluster = Cluster::start("drain", 3).await;
     let status = status_with_leaders(&cluster).await;
@@ -174,7 +175,7 @@ async fn leaders_are_transferred_and_drained() {
     .await;
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn dynamic_configuration_is_reloaded() {
     let mut cluster = Cluster::start("dynamic", 1).await;
     assert!(cluster.node(1).stop().await.success());
@@ -239,14 +240,14 @@ async fn dynamic_configuration_is_reloaded() {
     .await;
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn nodes_join_and_leave_by_command() {
     let mut cluster = Cluster::start("join", 3).await;
     let written = start_workflows(&cluster, 20).await;
 
     let fourth = cluster.create(Location::local(), StartMode::Unjoined);
     cluster.node(fourth).start().expect("spawn the server");
-    until("the unjoined node to respond", TIMEOUT, || async {
+    until_costly("the unjoined node to respond", TIMEOUT, || async {
         let output = cluster.cli(fourth, &["status"]);
         ensure!(
             super::stderr(&output).contains("belongs to no cluster yet"),

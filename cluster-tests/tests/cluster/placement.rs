@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
 use bristlecone_cluster_tests::mode::is_full;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_proto::admin::rebalance_step::Kind;
 use bristlecone_proto::admin::{ClusterStatusResponse, ConfigureClusterRequest, MoveShardRequest};
 use bristlecone_proto::grpc::AdminServiceClient;
@@ -34,7 +35,7 @@ async fn growing_from_three_to_six_nodes_splits_and_spreads_once_unfrozen() {
     for _ in ZONES {
         cluster.add();
     }
-    until(
+    until_costly(
         "a dry run with three splits and nine moves",
         RECOVERY_TIMEOUT,
         || async {
@@ -130,7 +131,7 @@ async fn growing_from_three_to_six_nodes_splits_and_spreads_once_unfrozen() {
     cluster.assert_equal_replicas().await;
 }
 
-#[tier(ci, slow)]
+#[tier(ci, idle, slow)]
 async fn a_dead_node_is_rebuilt_in_its_zone_and_is_used_again_when_it_returns() {
     let mut cluster = Cluster::located("placement-rebuild", &["zone=a", "zone=b", "zone=c", "zone=c"]);
     let mut admin = start(&mut cluster).await;
@@ -148,7 +149,7 @@ async fn a_dead_node_is_rebuilt_in_its_zone_and_is_used_again_when_it_returns() 
     let dead = cluster.id_of(3).await;
     cluster.node(3).kill();
     cluster.add();
-    let status = until("the rebuild", RECOVERY_TIMEOUT, || async {
+    let status = until_costly("the rebuild", RECOVERY_TIMEOUT, || async {
         let status = cluster.status().await?;
         for group in status.shards.iter().map(|shard| shard.group_id).chain([META_GROUP]) {
             let led = leader_of(&status, group).map(|(_, led)| led);
@@ -169,7 +170,7 @@ async fn a_dead_node_is_rebuilt_in_its_zone_and_is_used_again_when_it_returns() 
 
     wait_cli_success(&cluster, 1, &["rebalance", "--unfreeze"]).await;
     cluster.node(3).start().expect("start the node");
-    until("the node to hold only new replicas", RECOVERY_TIMEOUT, || async {
+    until_costly("the node to hold only new replicas", RECOVERY_TIMEOUT, || async {
         let status = cluster.status().await?;
         let assigned = status
             .shards
@@ -191,7 +192,7 @@ async fn a_dead_node_is_rebuilt_in_its_zone_and_is_used_again_when_it_returns() 
     cluster.assert_equal_replicas().await;
 }
 
-#[tier(ci, slow)]
+#[tier(ci, idle, slow)]
 async fn shards_split_for_cores_and_a_forced_factor_of_one_applies_under_a_freeze() {
     let mut cluster = Cluster::located("placement-cores", &ZONES);
     for number in cluster.numbers() {
@@ -259,7 +260,7 @@ async fn start(cluster: &mut Cluster) -> AdminServiceClient<Channel> {
 
 /// Waits until no shard is moving, and the voters of each satisfy `condition`.
 async fn wait_for_voters(cluster: &Cluster, condition: impl Fn(&[u64]) -> bool) {
-    until("the expected voters", RECOVERY_TIMEOUT, || async {
+    until_costly("the expected voters", RECOVERY_TIMEOUT, || async {
         for shard in cluster.status().await?.shards {
             ensure!(shard.current_move.is_none() && condition(&shard.replicas), "{shard:?}");
         }
@@ -270,7 +271,7 @@ async fn wait_for_voters(cluster: &Cluster, condition: impl Fn(&[u64]) -> bool) 
 
 /// Waits until no split or move is left, and every shard has `factor` voters that cover all zones.
 async fn wait_balanced(cluster: &Cluster, factor: usize) -> ClusterStatusResponse {
-    until("a balanced cluster", RECOVERY_TIMEOUT, || async {
+    until_costly("a balanced cluster", RECOVERY_TIMEOUT, || async {
         let plan = cluster.dry_run().await?;
         let status = cluster.status().await?;
         // A busy machine can delay a transfer that the shard map already asks for.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::entity::{ChildClosed, Input, Send, input};
 use bristlecone_proto::temporal::api::command::v1::{
@@ -48,7 +49,7 @@ const TOO_LONG_FOR_TASK: usize = KEY_BYTES_MAX - 56;
 /// Bytes that are not a valid protobuf message.
 const GARBAGE: [u8; 3] = [0xFF; 3];
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
     let mut cluster = start_with_long_ids("oversized").await;
     let api = patient(&Api::new(&cluster.addresses()));
@@ -246,15 +247,22 @@ async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
         .await
         .expect("the current run is not affected");
 
-    let task = call!(
-        api,
-        poll_workflow_task_queue,
-        PollWorkflowTaskQueueRequest {
-            namespace: NAMESPACE.into(),
-            task_queue: queue("later")
-        }
-    );
-    assert!(task.expect("the worker sees no error").task_token.is_empty());
+    // An empty poll lasts until its deadline, so use short ones.
+    let worker = api.clone().with_timeouts(Duration::from_secs(4), TIMEOUT);
+    until("a poll to find the corrupt event", TIMEOUT, || async {
+        let task = call!(
+            worker,
+            poll_workflow_task_queue,
+            PollWorkflowTaskQueueRequest {
+                namespace: NAMESPACE.into(),
+                task_queue: queue("later")
+            }
+        );
+        assert!(task.expect("the worker sees no error").task_token.is_empty());
+        ensure!(api.describe("bad-later-event").await.is_err(), "it is not quarantined");
+        Ok(())
+    })
+    .await;
     wait_for_quarantine(&api, "bad-later-event").await;
     delete(&api, "bad-later-event", "").await;
 
@@ -351,7 +359,7 @@ async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
     });
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn node_exits_when_history_read_finds_corrupt_file() {
     let mut cluster = Cluster::start("corrupt-read", 1).await;
     let api = patient(&Api::new(&cluster.addresses()));
@@ -506,7 +514,7 @@ async fn wait_for_quarantine(api: &Api, workflow_id: &str) {
 
 /// Waits until `quarantine list` lists exactly the `expected` ids.
 async fn expect_quarantined(cluster: &Cluster, expected: &[&str]) {
-    until("the list of quarantined workflows", TIMEOUT, || async {
+    until_costly("the list of quarantined workflows", TIMEOUT, || async {
         let listed = json(&cluster.command(1, "quarantine", &["list", "-o", "json"]), 0);
         let workflows = listed["workflows"].as_array().into_iter().flatten();
         let ids: BTreeSet<&str> = workflows

@@ -7,6 +7,7 @@ use bristlecone_cluster_tests::api::{Api, NAMESPACE};
 use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT};
 use bristlecone_cluster_tests::node::{Location, free_port};
 use bristlecone_cluster_tests::scrape::{get, metric};
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::temporal::api::workflowservice::v1::ListWorkflowExecutionsRequest;
 use bristlecone_tier::tier;
@@ -129,16 +130,19 @@ async fn a_lost_quorum_is_reported_everywhere() {
         (&status["nodes"][0]["health"], &status["nodes"][0]["leads"]),
         (&"no-quorum".into(), &0.into())
     );
-    for command in ["status", "health"] {
-        let output = cluster.cli(1, &[command]);
-        assert_eq!(output.status.code(), Some(4), "{output:?}");
-        assert!(
-            stdout(&output).contains("quorum lost: the metadata group has 1 of 3 voters"),
-            "{output:?}"
-        );
-    }
-    assert_error(&cluster.cli(1, &["remove", "n2"]), "quorum lost");
-    assert_error(&cluster.cli(1, &["drain", "n2"]), "quorum lost");
+    std::thread::scope(|scope| {
+        // A drain retries until its timeout, so run the other commands meanwhile.
+        scope.spawn(|| assert_error(&cluster.cli(1, &["drain", "n2", "--timeout=10s"]), "quorum lost"));
+        for command in ["status", "health"] {
+            let output = cluster.cli(1, &[command]);
+            assert_eq!(output.status.code(), Some(4), "{output:?}");
+            assert!(
+                stdout(&output).contains("quorum lost: the metadata group has 1 of 3 voters"),
+                "{output:?}"
+            );
+        }
+        assert_error(&cluster.cli(1, &["remove", "n2"]), "quorum lost");
+    });
 
     let api = Api::once(&cluster.address(1)).with_timeouts(CALL_TIMEOUT, Duration::ZERO);
     assert_quorum_lost(api.start("w", "W", "q", &(), "w").await, Code::Unavailable);
@@ -191,7 +195,7 @@ fn unstarted_with_metrics(name: &str) -> (Cluster, u16) {
 
 /// Repeats a `cluster` command on node 1 until it exits with `code` and its JSON output is as expected.
 async fn wait_for(cluster: &Cluster, command: &[&str], code: i32, is_expected: impl Fn(&Value) -> bool) -> Value {
-    until(
+    until_costly(
         &format!("{command:?} to exit with {code}"),
         RECOVERY_TIMEOUT,
         || async {
@@ -220,7 +224,7 @@ fn summary(report: &Value) -> (bool, bool, u64) {
 
 async fn wait_for_metrics(port: u16, expected: &[(impl AsRef<str>, f64)]) {
     for (name, value) in expected {
-        until(
+        until_costly(
             &format!("{} to be {value}", name.as_ref()),
             RECOVERY_TIMEOUT,
             || async {

@@ -11,7 +11,7 @@ use bristlecone_tier::tier;
 
 use crate::{assert_error, assert_success, wait_error};
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_recovery_refuses_wrong_disks_and_destinations() {
     let (mut cluster, mut other) = tokio::join!(Cluster::start("recovered", 1), Cluster::start("unrelated", 1));
     let dir = cluster.node(1).dir.clone();
@@ -36,7 +36,7 @@ async fn a_recovery_refuses_wrong_disks_and_destinations() {
     );
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_clone_moves_no_namespace() {
     let original = Cluster::start("cloned", 1).await;
     let store = ObjectStore::directory();

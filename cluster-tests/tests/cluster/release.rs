@@ -12,7 +12,7 @@ use tonic::Code;
 
 use super::{assert_error, assert_success};
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn releases_quarantined_workflow() {
     let mut cluster = Cluster::start("release", 1).await;
     let api = Api::new(&cluster.addresses());

@@ -13,7 +13,7 @@ use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::free_port;
-use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_cluster_tests::wait::{sleep_for, until_costly};
 use bristlecone_cluster_tests::{Cluster, Node, scrape, until};
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Read, RocksOptions, RocksStore, StateStore};
@@ -229,7 +229,7 @@ async fn nothing_is_repaired_without_a_majority_or_another_replica() {
         );
     });
     cluster.node(2).start().expect("spawn the server");
-    until("a dispute", RECOVERY_TIMEOUT, || async {
+    until_costly("a dispute", RECOVERY_TIMEOUT, || async {
         let (code, groups) = check(&cluster, &[])?;
         ensure!(code == 2 && groups[0]["result"] == "disputed", "{groups:?}");
         Ok(())
@@ -339,7 +339,7 @@ async fn wait_reported_as_waiting(cluster: &Cluster, metrics_port: u16) {
 
 /// Waits until the output of `cluster health` on node 1 contains `text`.
 async fn wait_health_mentions(cluster: &Cluster, text: &str) {
-    until(text, RECOVERY_TIMEOUT, || async {
+    until_costly(text, RECOVERY_TIMEOUT, || async {
         let health = stdout(&cluster.cli(1, &["health"]));
         if health.contains(text) { Ok(()) } else { Err(health) }
     })

@@ -22,7 +22,7 @@ use super::{assert_error, assert_success, json, stdout};
 /// Enough for every shard to have some.
 const WORKFLOWS: i64 = 40;
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn one_node_is_restored_to_three_that_must_agree_on_the_point() {
     let mut source = Cluster::start("restore-small", 1).await;
     let uri = backup_uri(&mut source);
@@ -92,7 +92,7 @@ async fn one_node_is_restored_to_three_that_must_agree_on_the_point() {
     assert_eq!(page.expect("readable").rows, []);
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     let mut source = Cluster::unstarted("restore-refused", 1);
     let dir = source.node(1).dir.clone();

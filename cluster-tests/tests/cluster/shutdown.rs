@@ -293,7 +293,7 @@ async fn raw(channel: &Channel) -> Grpc<Channel> {
     grpc
 }
 
-#[tier(ci, in_memory)]
+#[tier(ci, idle, in_memory)]
 async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     let (mut cluster, ports) = start_with_probes("finish", 1, &["--shutdown-delay", "10s"]).await;
     let address = cluster.address(1);
@@ -479,7 +479,7 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     assert!(cluster.node(3).stop().await.success());
 }
 
-#[tier(ci, in_memory)]
+#[tier(ci, idle, in_memory)]
 async fn signals_neither_kill_nor_suspend_a_node() {
     const HARMLESS: [Signal; 14] = [
         Signal::HUP,

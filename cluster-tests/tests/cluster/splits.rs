@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, leader_of, shard_of};
 use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::mode::is_full;
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::worker::Worker;
-use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::record::Shard;
 use bristlecone_tier::tier;
 
@@ -143,7 +144,7 @@ async fn purge_parent(cluster: &Cluster, api: &Api) {
 
 /// Waits until all three nodes are ready, and have the rows of each of `shards`.
 async fn wait_for_replicas(cluster: &Cluster, shards: &[Shard]) {
-    until("three replicas of every shard", RECOVERY_TIMEOUT, || async {
+    until_costly("three replicas of every shard", RECOVERY_TIMEOUT, || async {
         let status = cluster.status().await?;
         let ready = status
             .nodes

@@ -12,6 +12,7 @@ use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::secure::{Certs, TlsClient, handshake};
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, Node, needs, until};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use rustix::process::Signal;
@@ -74,7 +75,7 @@ impl Server {
 
     /// Waits until the series `name`, which includes its labels, has an accepted value.
     async fn wait_for_metric(&self, name: &str, accept: impl Fn(f64) -> bool) {
-        until(name, RECOVERY_TIMEOUT, || async {
+        until_costly(name, RECOVERY_TIMEOUT, || async {
             let (_, text) = self.certs.anonymous().get(self.metrics_port, "/metrics").await?;
             let value = text
                 .lines()

@@ -13,6 +13,7 @@ use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::scrape::metric;
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, Node, until};
 use bristlecone_proto::{FEATURE_LEVEL_MAX as OLD, FEATURE_LEVEL_MIN, FEATURE_LEVEL_TEST as NEW, Message, record};
 use bristlecone_storage::state::keys::{EntityRow, Key, META_SLOT};
@@ -46,7 +47,7 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     for number in [1, 3] {
         wait_cli_error(&cluster, number, FINALIZE, &format!("(n3) {only_old}")).await;
     }
-    until("a blocked upgrade", RECOVERY_TIMEOUT, || async {
+    until_costly("a blocked upgrade", RECOVERY_TIMEOUT, || async {
         let output = cluster.cli(1, &["upgrade", "status"]);
         let is_blocked = output.status.code() == Some(2) && stdout(&output).contains("cannot be finalized yet");
         if is_blocked { Ok(()) } else { Err(output) }
@@ -109,7 +110,7 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     );
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_new_cluster_has_the_highest_level_and_stops_on_unknown_metadata() {
     let mut cluster = Cluster::unstarted("levels", 1);
     cluster.node(1).install(NEW);
@@ -139,7 +140,7 @@ async fn a_new_cluster_has_the_highest_level_and_stops_on_unknown_metadata() {
     assert_start_fails(node, &["written by a newer version"]).await;
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn every_command_refuses_a_directory_below_the_baseline_and_leaves_it_untouched() {
     let mut cluster = Cluster::start("baseline", 1).await;
     let node = cluster.node(1);
@@ -239,7 +240,7 @@ async fn restart(cluster: &mut Cluster, number: usize, level: u32) {
     }
     node.install(level);
     node.start().expect("spawn the server");
-    until("the restarted node", RECOVERY_TIMEOUT, || async {
+    until_costly("the restarted node", RECOVERY_TIMEOUT, || async {
         let status = cluster.status_of(number).await?;
         let own = status
             .nodes
@@ -277,7 +278,7 @@ async fn start_workflows(cluster: &Cluster, prefix: &str) {
 
 /// Waits until `upgrade status` reports `state`, with the cluster and all data directories at `level`.
 async fn wait_status(cluster: &Cluster, state: &str, level: u32) {
-    until(state, RECOVERY_TIMEOUT, || async {
+    until_costly(state, RECOVERY_TIMEOUT, || async {
         let output = cluster.cli(1, &["upgrade", "status", "-o", "json"]);
         let status: Value = serde_json::from_slice(&output.stdout)?;
         let is_locked = |node: &Value| node["feature_level_locked"] == level && node["feature_level_max"] == NEW;
@@ -296,7 +297,7 @@ async fn wait_status(cluster: &Cluster, state: &str, level: u32) {
 
 /// Waits until every replica of every group has applied `level`.
 async fn wait_group_levels(cluster: &Cluster, level: u32) {
-    until("the level of every replica", RECOVERY_TIMEOUT, || async {
+    until_costly("the level of every replica", RECOVERY_TIMEOUT, || async {
         let status = cluster.status().await?;
         let mut replicas = status.nodes.values().flat_map(|reply| &reply.groups);
         ensure!(replicas.all(|group| group.feature_level == level), "{:?}", status.nodes);

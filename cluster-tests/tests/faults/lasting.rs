@@ -61,7 +61,7 @@ async fn a_broken_link_stops_nothing() {
     harness.finish("a broken link", 1).await;
 }
 
-#[tier(ci, needs(root))]
+#[tier(ci, idle, needs(root))]
 async fn an_isolated_node_sends_workers_and_commands_elsewhere() {
     let mut cluster = Cluster::on_machines("isolated", 3);
     cluster.start_all();
@@ -97,7 +97,7 @@ async fn an_isolated_node_sends_workers_and_commands_elsewhere() {
     assert!(configured.status.success(), "{configured:?}");
 }
 
-#[tier(ci, needs(root))]
+#[tier(ci, idle, needs(root))]
 async fn a_hung_disk_is_no_redundancy_and_its_replicas_are_rebuilt() {
     let mut cluster = start_on_disks("hung", 4).await;
     let api = Api::new(&cluster.addresses()[..2]);
@@ -122,7 +122,7 @@ async fn a_hung_disk_is_no_redundancy_and_its_replicas_are_rebuilt() {
     wait_ready(&cluster, &[1, 2]).await;
 }
 
-#[tier(ci, needs(root))]
+#[tier(ci, idle, needs(root))]
 async fn a_leave_must_fit_and_a_full_disk_gives_up_small_replicas() {
     let mut cluster = start_on_disks("leave", 4).await;
     let api = Api::new(&cluster.addresses());
@@ -148,7 +148,7 @@ async fn a_leave_must_fit_and_a_full_disk_gives_up_small_replicas() {
     cluster.assert_no_node_exited();
 }
 
-#[tier(ci, slow, needs(root))]
+#[tier(ci, idle, slow, needs(root))]
 async fn new_nodes_rescue_a_cluster_whose_disks_are_full() {
     let mut cluster = start_on_disks("rescue", 3).await;
     let api = Api::new(&cluster.addresses());
@@ -199,7 +199,7 @@ async fn start_on_disks(name: &str, nodes: usize) -> Cluster {
     }
     cluster.start_all();
     cluster.wait_healthy().await;
-    until("the end of all moves", RECOVERY_TIMEOUT, || {
+    until_costly("the end of all moves", RECOVERY_TIMEOUT, || {
         cluster.check_no_step_left()
     })
     .await;
@@ -256,7 +256,7 @@ async fn wait_survives_a_node(cluster: &Cluster) {
 
 /// Waits until `count` nodes report no more than `bytes` of free space.
 async fn wait_for_free_space(cluster: &Cluster, count: usize, bytes: u64) {
-    until("the nodes to measure their disks", SETTLE_TIMEOUT, || async {
+    until_costly("the nodes to measure their disks", SETTLE_TIMEOUT, || async {
         let reports = cluster
             .status()
             .await?
@@ -270,7 +270,7 @@ async fn wait_for_free_space(cluster: &Cluster, count: usize, bytes: u64) {
 }
 
 async fn wait_relieved(cluster: &Cluster, id: u64) {
-    until("the replicas to move", RECOVERY_TIMEOUT, || async {
+    until_costly("the replicas to move", RECOVERY_TIMEOUT, || async {
         let shards = cluster.status_of(1).await?.shards;
         ensure!(shards.iter().all(|shard| !shard.replicas.contains(&id)), "{shards:?}");
         Ok(())
@@ -279,7 +279,7 @@ async fn wait_relieved(cluster: &Cluster, id: u64) {
 }
 
 async fn wait_ready(cluster: &Cluster, numbers: &[usize]) {
-    until("readiness", SETTLE_TIMEOUT, || async {
+    until_costly("readiness", SETTLE_TIMEOUT, || async {
         let status = cluster.status_of(1).await?;
         for number in numbers {
             let node = status

@@ -39,6 +39,7 @@ use bristlecone_cluster_tests::until;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_proto::admin::ClusterStatusResponse;
+use futures::future::join_all;
 use tokio::time::Instant;
 
 const QUEUE: &str = "load";
@@ -208,9 +209,7 @@ impl Harness {
     async fn finish(mut self, title: &str, rounds: usize) -> Timings {
         let addresses = self.cluster.addresses();
         let ((signals, reads), workflows) = tokio::join!(self.probes.finish(&addresses), self.load.finish(&addresses));
-        for worker in self.workers {
-            worker.stop().await;
-        }
+        join_all(self.workers.into_iter().map(Worker::stop)).await;
         self.cluster.assert_equal_replicas().await;
         println!(
             "{title}: {rounds} rounds; acknowledged {workflows} workflows, {signals} further signals, {reads} \

@@ -20,7 +20,8 @@ use bristlecone_cluster_tests::backup::{self, Backups};
 use bristlecone_cluster_tests::balancer::Balancer;
 use bristlecone_cluster_tests::cluster::leader_of;
 use bristlecone_cluster_tests::mode::setting;
-use bristlecone_cluster_tests::{Cluster, ObjectStore, archival, disk, until};
+use bristlecone_cluster_tests::wait::until_costly;
+use bristlecone_cluster_tests::{Cluster, ObjectStore, archival, disk};
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, ListArchivedWorkflowExecutionsRequest,
@@ -133,7 +134,7 @@ impl Soak {
     async fn wait_settled(&mut self) {
         let begun = Instant::now();
         let cluster = &self.cluster;
-        until("the end of all moves", self.timeout(), || async {
+        until_costly("the end of all moves", self.timeout(), || async {
             let status = cluster.status().await?;
             let count = cluster.numbers().len();
             let members = status.members.iter().filter(|member| member.state() != State::Removed);

@@ -11,13 +11,14 @@ use bristlecone_cluster_tests::archival::{
 use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_tier::tier;
 use futures::future::join_all;
 
 use super::{DAY, Directory, archived_history, archived_run_ids, count_histories, is_failing, stderr, stdout};
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn the_runs_of_a_lost_archive_are_kept_and_archived_again() {
     let (cluster, api, root) = start("archive-lost").await;
     let store = Directory::new(format!("{root}/east/team"));
@@ -36,7 +37,7 @@ async fn the_runs_of_a_lost_archive_are_kept_and_archived_again() {
     assert_only_archived(&api, &store, &runs).await;
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_relocated_archive_is_read_and_gets_the_runs_that_its_copy_lacks() {
     let (cluster, api, root) = start("archive-relocated").await;
     let [east, west] = ["east", "west"].map(|site| Directory::new(format!("{root}/{site}")));
@@ -68,7 +69,7 @@ async fn a_relocated_archive_is_read_and_gets_the_runs_that_its_copy_lacks() {
     assert!(!east.path.exists());
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_deleted_run_is_not_listed_and_not_archived_again() {
     let (cluster, api, root) = start("archive-deleted").await;
     let store = Directory::new(format!("{root}/east/team"));
@@ -97,7 +98,7 @@ async fn a_deleted_run_is_not_listed_and_not_archived_again() {
     assert_only_archived(&api, &store, &kept).await;
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_restored_cluster_does_not_upload_a_deleted_run_again() {
     let (mut cluster, api, root) = start("archive-restored").await;
     let store = Directory::new(format!("{root}/east/team"));
@@ -152,7 +153,7 @@ async fn start(name: &str) -> (Cluster, Api, String) {
 /// Returns the workflow id and the run id of each new run.
 async fn archive_runs(cluster: &Cluster, api: &Api, ids: &[&'static str]) -> Vec<(&'static str, String)> {
     let runs = join_all(ids.iter().map(async |id| (*id, close_run(api, id, &()).await))).await;
-    until("the records", RECOVERY_TIMEOUT, || async {
+    until_costly("the records", RECOVERY_TIMEOUT, || async {
         let listed = archived_run_ids(api).await;
         if runs.iter().all(|(_, run_id)| listed.contains(run_id)) {
             Ok(())

@@ -13,7 +13,7 @@ use bristlecone_tier::tier;
 use super::{DAY, Directory, call, wait_for_warning, wait_temporal_done, wait_temporal_error, wait_temporal_success};
 use crate::assert_error;
 
-#[tier(ci, needs(temporal_cli))]
+#[tier(ci, idle, needs(temporal_cli))]
 async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
     let mut cluster = Cluster::unstarted("archival-settings", 1);
     let root = Directory::new(archival::shared_directory(&mut cluster));
@@ -111,7 +111,7 @@ async fn a_uri_is_checked_before_it_is_set_and_never_changes() {
     );
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_development_server_allows_any_directory() {
     let mut cluster = Cluster::unstarted("archival-dev", 1);
     let uri = archival::shared_directory(&mut cluster);

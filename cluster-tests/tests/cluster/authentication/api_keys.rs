@@ -2,6 +2,7 @@
 
 use std::process::Output;
 
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_proto::Message;
 use bristlecone_proto::grpc::{OperatorServiceClient, RawCodec, WorkflowServiceClient};
@@ -151,7 +152,7 @@ async fn start() -> (Cluster, String) {
             .into();
     }
     cluster.start_all();
-    until("three voters in every group", WAIT, || async {
+    until_costly("three voters in every group", WAIT, || async {
         let output = cluster.cli(1, &["status", "--tls=false", "--api-key", &key, "-o", "json"]);
         let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let has_voters = |group: &Value| group["voters"].as_array().is_some_and(|voters| voters.len() == 3);

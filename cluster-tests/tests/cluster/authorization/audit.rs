@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use bristlecone_cluster_tests::api::{execution, payloads};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape;
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_proto::admin::DrainNodeRequest;
 use bristlecone_proto::temporal::api::common::v1::Memo;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowIdConflictPolicy;
@@ -313,7 +314,7 @@ async fn no_successful_change_is_missing_during_a_tenants_flood_or_after_a_crash
     assert_eq!(begun.last().expect("a record")["method"], "DeleteNamespace");
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_join_is_recorded_and_a_call_without_a_record_fails() {
     let mut cluster = Cluster::unstarted("audit-join", 2);
     let path = cluster.node(1).dir.with_file_name("audit.log");
@@ -336,7 +337,7 @@ async fn a_join_is_recorded_and_a_call_without_a_record_fails() {
         .await;
     assert!(status.is_err_and(|status| status.message().contains("cannot write its audit log")));
     assert_eq!(client.code(&describe(SHOP)).await, Code::NotFound);
-    until("the warning", RECOVERY_TIMEOUT, || async {
+    until_costly("the warning", RECOVERY_TIMEOUT, || async {
         let health = cluster.cli(1, &["health", "--allow-too-few-nodes", "--output=json"]);
         let text = String::from_utf8_lossy(&health.stdout).into_owned();
         if text.contains("audit-log-failing") {
@@ -348,7 +349,7 @@ async fn a_join_is_recorded_and_a_call_without_a_record_fails() {
     .await;
 }
 
-#[tier(ci, current_thread)]
+#[tier(ci, idle, current_thread)]
 async fn the_audit_log_also_works_without_authorization() {
     let mut cluster = Cluster::unstarted("audit-only", 1);
     let node = cluster.node(1);

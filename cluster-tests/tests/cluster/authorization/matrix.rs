@@ -283,7 +283,7 @@ async fn anonymous_requests_are_not_read(anonymous: &Client) {
     assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
 }
 
-#[tier(ci, current_thread)]
+#[tier(ci, idle, current_thread)]
 async fn only_a_cluster_admin_can_give_a_new_node_its_seed() {
     let mut secured = Secured::unstarted("join-permission", 1, &["--log-level", "warn"]);
     secured.cluster.node(1).set_start_mode(StartMode::Unjoined);

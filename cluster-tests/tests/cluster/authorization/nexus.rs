@@ -12,7 +12,7 @@ use super::*;
 
 const SECRETS: &str = "cookie: session=1\r\nproxy-authorization: Basic YTpi\r\n";
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn nexus_routes_need_the_write_role_and_keep_credentials_from_workers() {
     let mut secured = Secured::unstarted("authorization-nexus", 1, &[]);
     secured.start().await;

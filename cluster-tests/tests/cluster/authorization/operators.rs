@@ -15,7 +15,7 @@ use super::shares::rejected;
 use super::*;
 use crate::assert_success;
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_tenant_cannot_override_an_operator() {
     let flags = [
         "--set=frontend.deleteNamespaceNamespaceDeleteDelay=1h",
@@ -231,7 +231,7 @@ async fn settings(root: &Client, tenant: &Client) {
     tenant.send(&delete_rule).await.expect("deleted");
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn deleting_and_registering_a_namespace_renews_no_quota() {
     let flags = [
         "--set=bristlecone.maxStoredBytes=1000000",

@@ -4,6 +4,7 @@ use bristlecone_cluster_tests::api::payloads;
 use bristlecone_cluster_tests::jwt::{ISSUER, claims};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape;
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_proto::admin::{CreateApiKeyRequest, SetConcurrencyLimitRequest, WhoAmIRequest, WhoAmIResponse};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::*;
@@ -31,7 +32,7 @@ async fn started(name: &str, count: usize, flags: &[&str]) -> Secured {
     secured
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
     let secured = started("revoked-in-flight", 1, &[]).await;
     let key = assert_success(&secured.cli("auth key create old --cluster --role admin"))
@@ -92,7 +93,7 @@ async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
             .all(Option::is_some),
         "{created:?} {terminated:?} {polled:?}"
     );
-    let keys = until("the key's last use", WAIT, || async {
+    let keys = until_costly("the key's last use", WAIT, || async {
         let keys = json(&secured.cli("auth key list -o json"), 0);
         if keys[0]["last_used"].is_string() {
             Ok(keys)
@@ -108,7 +109,7 @@ async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
     );
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_key_in_use_is_reported_before_it_expires() {
     let port = free_port();
     let secured = started(
@@ -126,7 +127,7 @@ async fn a_key_in_use_is_reported_before_it_expires() {
         };
         holder.send(&describe(SHOP)).await.expect("the key is valid");
     }
-    until("the gauge", WAIT, || async {
+    until_costly("the gauge", WAIT, || async {
         let keys = scrape::metric(port, "api_keys_expiring").await;
         if keys == Some(1.0) { Ok(()) } else { Err(keys) }
     })
@@ -141,7 +142,7 @@ async fn a_key_in_use_is_reported_before_it_expires() {
     assert!(!health().contains("API key"));
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn an_issuer_grants_no_more_than_its_cap() {
     let mut secured = Secured::unstarted("issuer-cap", 1, &[]);
     let limits = "max-permissions = ['*:read', 'shop:write']\nmax-token-lifetime = '2h'\n";
@@ -167,7 +168,7 @@ async fn an_issuer_grants_no_more_than_its_cap() {
     assert!(lasting.denied(&WhoAmIRequest {}).await.contains("max-token-lifetime"));
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_running_activity_outlives_a_rotation_of_the_token_key() {
     let mut secured = started("token-key", 3, &[]).await;
     let workers = [1, 2, 3].map(|node| secured.client(node, "worker", &["shop:tasks"]));
@@ -226,7 +227,7 @@ async fn a_running_activity_outlives_a_rotation_of_the_token_key() {
     }
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn only_listed_namespaces_call_an_endpoint_and_only_its_handler_completes() {
     let secured = started("endpoint-callers", 1, &[]).await;
     let root = &secured.root();
@@ -349,7 +350,7 @@ async fn only_listed_namespaces_call_an_endpoint_and_only_its_handler_completes(
     }
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_protected_namespace_cannot_be_deleted_by_an_update() {
     let secured = started("protected", 1, &["--set", r#"worker.protectedNamespaces=["shop"]"#]).await;
     let deleted = UpdateNamespaceInfo {
@@ -366,7 +367,7 @@ async fn a_protected_namespace_cannot_be_deleted_by_an_update() {
     );
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_writer_changes_its_own_concurrency_limit_but_not_an_admins() {
     let secured = started("limit", 1, &[]).await;
     let [writer, admin] = ["shop:write", "shop:admin"].map(|role| secured.client(1, "caller", &[role]));

@@ -20,7 +20,7 @@ use super::audit::{recorded, records};
 use super::namespaces::{complete, events, workflow_task};
 use super::*;
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn every_cause_of_a_termination_or_deletion_is_recorded() {
     let flags = [
         "--set=history.enableSignalWithStartFromWorkflow=true",
@@ -239,7 +239,7 @@ async fn activities(root: &Client, log: &Path) {
     }
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_termination_waits_for_a_broken_log_while_other_work_continues() {
     let (mut secured, log) = started("audit-broken", &[]).await;
     let root = &secured.root();

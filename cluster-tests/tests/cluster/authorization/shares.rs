@@ -4,6 +4,7 @@ use bristlecone_cluster_tests::api::{execution, payloads};
 use bristlecone_cluster_tests::calls::{Port, declared};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape;
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_proto::admin::WhoAmIRequest;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::*;
@@ -22,7 +23,7 @@ use crate::json;
 const OPEN_MAX: usize = 10;
 const BYTES_MAX: usize = 2 << 20;
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
     let mut secured = Secured::unstarted("quotas", 3, &[]);
     let port = free_port();
@@ -97,7 +98,7 @@ async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
     complete(shop, workflow_task(shop, SHOP, "w1").await, "w1", SHOP, done).await;
     wait_for_usage(&secured, |usage| usage["open_workflows"] == OPEN_MAX - 1).await;
     rejected(shop, &start(SHOP, "late"), "maxStoredBytes").await;
-    until("the gauges", WAIT, || async {
+    until_costly("the gauges", WAIT, || async {
         let open = scrape::metric(port, "namespace_open_workflows{namespace=\"shop\"}").await;
         let quota = scrape::metric(port, "namespace_stored_bytes_quota{namespace=\"shop\"}").await;
         ensure!(
@@ -126,7 +127,7 @@ async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
         .send(&message!(DeleteNamespaceRequest { namespace: SHOP }))
         .await
         .expect("deleted");
-    until("the namespace to be gone", WAIT, || async {
+    until_costly("the namespace to be gone", WAIT, || async {
         let usage = json(&secured.cli("namespace usage -o json"), 0);
         if usage.to_string().contains(SHOP) {
             Err(usage)
@@ -278,7 +279,7 @@ pub(super) async fn rejected<Q: Name>(client: &Client, request: &Q, quota: &str)
 async fn wait_for_usage(secured: &Secured, holds: impl Fn(&Value) -> bool) {
     let token = secured.issuer.token("reader", &["shop:read"]);
     for number in secured.cluster.numbers() {
-        until("the usage", WAIT, || async {
+        until_costly("the usage", WAIT, || async {
             let output = secured.cluster.command(
                 number,
                 "namespace",

@@ -9,7 +9,8 @@ use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::node::{Location, StartMode};
 use bristlecone_cluster_tests::object_store::ObjectStore;
 use bristlecone_cluster_tests::program::Program;
-use bristlecone_cluster_tests::{Cluster, Node, until};
+use bristlecone_cluster_tests::wait::until_costly;
+use bristlecone_cluster_tests::{Cluster, Node};
 use bristlecone_proto::admin::BackupStatusRequest;
 use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_tier::tier;
@@ -35,7 +36,11 @@ async fn money_is_conserved_across_the_loss_of_all_disks() {
     assert_success(&operator.set("BRISTLECONE_BACKUP_KEY_FILE", &key).output(GENERATE_KEY));
     for number in cluster.numbers() {
         store.configure(cluster.node(number));
-        cluster.node(number).flags = vec!["--backup-key-file".into(), key.display().to_string()];
+        cluster.node(number).flags = vec![
+            "--backup-key-file".into(),
+            key.display().to_string(),
+            "--set=bristlecone.backupPointInterval=1s".into(),
+        ];
     }
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -106,7 +111,7 @@ async fn rehearse(cluster: &mut Cluster, operator: &mut Operator) {
 
 /// Waits for a restore point that is later than `time`, and returns its time.
 pub(super) async fn point_after(cluster: &Cluster, time: Timestamp) -> Timestamp {
-    until("a restore point", RECOVERY_TIMEOUT, || async {
+    until_costly("a restore point", RECOVERY_TIMEOUT, || async {
         let mut admin = AdminServiceClient::new(connect(&cluster.address(1)).await?);
         let status = admin.backup_status(BackupStatusRequest {}).await?.into_inner();
         let point = status.state.and_then(|state| state.progress?.point?.time);

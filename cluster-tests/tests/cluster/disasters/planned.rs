@@ -64,7 +64,7 @@ async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
     old.assert_no_node_exited();
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_point_from_before_the_source_was_read_only_is_not_resumed() {
     let old = Cluster::start("stale-from", 1).await;
     let store = ObjectStore::directory();

@@ -73,7 +73,7 @@ fn expired(params: &mut CertificateParams) {
     params.not_after = date_time_ymd(2020, 1, 1);
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_ca_that_expires_before_the_nodes_certificate_is_reported() {
     let mut cluster = Cluster::unstarted("node-ca-expiry", 1);
     let mut params = CertificateParams::default();

@@ -8,6 +8,7 @@ use bristlecone_cluster_tests::backup::Backups;
 use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, connect, leader_of};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape::{get, metric};
+use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, archival, until};
 use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
@@ -120,7 +121,7 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
             .contains("discarding this node's restored rows")
     );
     // The metadata group needs its new voters too.
-    until("three voters in the metadata group", RECOVERY_TIMEOUT, || async {
+    until_costly("three voters in the metadata group", RECOVERY_TIMEOUT, || async {
         let status = cluster.status().await?;
         ensure!(
             leader_of(&status, META_GROUP)
@@ -138,7 +139,7 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     assert_eq!(api.count(SCHEDULED_RUNS).await.expect("counted"), 1);
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_clone_has_neither_the_tokens_nor_the_archive_of_the_original() {
     let mut source = Cluster::unstarted("restore-original", 1);
     let archive = archival::shared_directory(&mut source);
@@ -184,7 +185,7 @@ async fn a_clone_has_neither_the_tokens_nor_the_archive_of_the_original() {
     );
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn an_operators_hold_accepts_results_and_repairs_until_it_is_read_only() {
     let mut cluster = Cluster::start("hold", 1).await;
     let uri = backup_uri(&mut cluster);
@@ -205,7 +206,7 @@ async fn an_operators_hold_accepts_results_and_repairs_until_it_is_read_only() {
     .expect("started");
     let terminated = || api.count("TaskQueue = 'backlog' AND ExecutionStatus = 'Terminated'");
     let wait_terminated = async |count: i64| {
-        until("terminations", RECOVERY_TIMEOUT, || async {
+        until_costly("terminations", RECOVERY_TIMEOUT, || async {
             ensure!(terminated().await? >= count);
             Ok(())
         })
@@ -477,7 +478,7 @@ async fn check_resumed(api: &Api, tokens: &Tokens) {
         poll_workflow_task(api, "backlog")
     })
     .await;
-    until(
+    until_costly(
         "the result, the timeout and the scheduled start",
         RECOVERY_TIMEOUT,
         || async {

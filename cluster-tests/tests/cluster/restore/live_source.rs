@@ -16,7 +16,7 @@ use bristlecone_tier::tier;
 use super::backup_uri;
 use crate::{stderr, wait_cli_error, wait_cli_success};
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_running_source_prevents_the_resume_and_its_later_runs_are_marked_in_the_archive() {
     let mut source = Cluster::unstarted("live-source", 1);
     let archive = archival::shared_directory(&mut source);

@@ -147,7 +147,7 @@ async fn commands_use_the_temporal_settings_and_explain_failures() {
     assert_eq!(status(certs.client("admin"), "/metrics").await, 200);
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn a_waiting_node_serves_tls_and_may_leave_its_metrics_port_open() {
     let mut server = Server::unstarted("tls-unjoined");
     server.node().set_start_mode(StartMode::Unjoined);

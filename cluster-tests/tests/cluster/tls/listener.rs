@@ -45,7 +45,7 @@ async fn closed(what: &str, mut stream: impl AsyncRead + Unpin) {
     );
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn the_certificates_and_cas_of_clients_are_reported_before_they_expire() {
     const DAY: i64 = 86_400;
     let mut server = Server::start("tls-client-expiry", &[]).await;
@@ -86,7 +86,7 @@ async fn the_certificates_and_cas_of_clients_are_reported_before_they_expire() {
     assert!(health().contains("a CA in --tls-client-ca expires at"), "{}", health());
 }
 
-#[tier(ci, needs(openssl))]
+#[tier(ci, idle, needs(openssl))]
 async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
     let mut server = Server::start(
         "tls-client-auth",
@@ -165,7 +165,7 @@ async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
     open(&newcomer, address).await.expect("the other CA is still trusted");
 }
 
-#[tier(ci)]
+#[tier(ci, idle)]
 async fn hostile_handshakes_neither_lock_clients_out_nor_block_shutdown() {
     let mut server = Server::unstarted("tls-hostile");
     // This leaves about 70 connections for the API, and 18 for the metrics.

@@ -548,8 +548,14 @@ fn the_many_files_of_a_large_snapshot_do_not_stall_writes() {
 
 /// Returns incompressible bytes that differ for each `number`.
 fn noise(number: u32, bytes: usize) -> Vec<u8> {
-    let words = (0u32..).map(|at| crc32c::crc32c(&[number.to_le_bytes(), at.to_le_bytes()].concat()));
-    words.flat_map(u32::to_le_bytes).take(bytes).collect()
+    // Tests are not optimized, so this avoids a loop over single bytes.
+    let mut noise = Vec::with_capacity(bytes + 16);
+    while noise.len() < bytes {
+        let word = xxhash_rust::xxh3::xxh3_128_with_seed(&number.to_le_bytes(), noise.len() as u64);
+        noise.extend_from_slice(&word.to_le_bytes());
+    }
+    noise.truncate(bytes);
+    noise
 }
 
 /// Returns the disk usage in bytes after all flushes and compactions have finished.
