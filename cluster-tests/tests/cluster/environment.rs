@@ -177,7 +177,7 @@ async fn dynamic_configuration_reloads_on_content_change_and_survives_bad_files(
             |path| {
                 File::create(path)
                     .and_then(|file| file.set_len(1 << 30))
-                    .expect("created")
+                    .expect("created");
             },
             "is larger than",
         ),

@@ -138,7 +138,7 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
                 .await
                 .expect("started");
             slowest = slowest.max(began.elapsed());
-            number = number + 1;
+            number += 1;
             sleep_for(Duration::from_millis(5)).await;
         }
         slowest
@@ -155,7 +155,7 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
         let page = next_page(&api, &run_id, token, 0).await;
         history.extend(page.history.unwrap_or_default().events);
         token = page.next_page_token;
-        pages = pages + 1;
+        pages += 1;
     }
     assert!(pages <= 1 + events / 5_000, "{pages} pages");
     check_history(&history).expect("a valid history");

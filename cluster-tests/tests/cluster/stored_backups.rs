@@ -241,9 +241,9 @@ impl Backups {
             for entry in fs::read_dir(dir).expect("list a directory") {
                 let path = entry.expect("an entry").path();
                 if path.is_dir() {
-                    dirs.push(path)
+                    dirs.push(path);
                 } else {
-                    files.push(path)
+                    files.push(path);
                 }
             }
         }
