@@ -12,6 +12,8 @@ use crate::cargo;
 use crate::workspace::{Workspace, text_of};
 
 const BASELINE_FILE: &str = ".cargo/code-size.txt";
+const BASELINE_TITLE: &str =
+    "# Machine code of each crate in the quick build, in kB. Written by `cargo xtask code-size --accept`.";
 /// A crate may grow by a tenth, plus this much so that small crates have room.
 const SLACK_KB: u64 = 100;
 
@@ -57,8 +59,8 @@ pub fn check(mut workspace: Workspace, accept: bool) -> Result<()> {
     let mut problems = find_copies(&crates);
 
     let path = workspace.root.join(BASELINE_FILE);
-    let header = format!(
-        "# Machine code of each crate in the quick build, in kB. Written by `cargo xtask code-size --accept`.\n# {} {}\n",
+    let compiler_line = format!(
+        "# {} {}\n",
         cargo::compiler_property(&workspace, "host")?,
         cargo::compiler_property(&workspace, "release")?,
     );
@@ -67,8 +69,8 @@ pub fn check(mut workspace: Workspace, accept: bool) -> Result<()> {
             .iter()
             .map(|(name, functions)| format!("{name} {}\n", kilobytes(functions)))
             .collect();
-        fs::write(path, header + &rows.concat())?;
-    } else if let Some(baseline) = fs::read_to_string(path)?.strip_prefix(&header) {
+        fs::write(path, format!("{BASELINE_TITLE}\n{compiler_line}{}", rows.concat()))?;
+    } else if let Some((_title, baseline)) = fs::read_to_string(path)?.split_once(&compiler_line) {
         problems.extend(find_growth(&crates, baseline)?);
     } else {
         eprintln!("the sizes in {BASELINE_FILE} are from another compiler, so they were not compared");
