@@ -260,7 +260,7 @@ impl Client {
             requests.possibly_paused.push(Span {
                 from: sent,
                 to: i64::MAX,
-            })
+            });
         });
         self.patch(
             rng,

@@ -86,7 +86,7 @@ impl Client {
         outcome?
             .map_err(|status| {
                 self.world
-                    .report_violation(format!("{invariant}: {what} failed: {status}"))
+                    .report_violation(format!("{invariant}: {what} failed: {status}"));
             })
             .ok()
     }

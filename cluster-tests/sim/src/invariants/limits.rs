@@ -31,12 +31,12 @@ pub async fn send_boundary_input(client: &mut Client, tenant: &Tenant) -> Option
         0 => {
             start.workflow_type = Some(WorkflowType {
                 name: text(client.rng.between(key_max - 120..=key_max + 20)),
-            })
+            });
         }
         1 => {
             start.input = Some(script::payload(&text(
                 client.rng.between(entry_max / 2..=entry_max * 5 / 4),
-            )))
+            )));
         }
         _ => {
             // The start request is within the limits, but the task row that is written when the start delay expires is

@@ -73,7 +73,7 @@ pub async fn settle(world: &Arc<World>) -> anyhow::Result<()> {
             if before.voters != now.voters {
                 *changes = 0;
             } else if before.term != now.term {
-                *changes = *changes + u32::from(down_at.elapsed() > AFTERMATH);
+                *changes += u32::from(down_at.elapsed() > AFTERMATH);
                 unsettled_at = Instant::now();
             }
             ensure!(

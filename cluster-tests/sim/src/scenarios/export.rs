@@ -167,7 +167,7 @@ pub(super) async fn refusals(seed: u64) -> anyhow::Result<()> {
         |info| {
             info.data
                 .values_mut()
-                .for_each(|stage| *stage = stage.replace("closed runs", "copy"))
+                .for_each(|stage| *stage = stage.replace("closed runs", "copy"));
         },
     ];
     for change in changes {

@@ -106,7 +106,9 @@ pub async fn large_queries(hostile: &Hostile) {
 pub async fn many_sort_keys(hostile: &Hostile) {
     let ids = &hostile.ids("sorted", size(600, 1_500));
     for_each_concurrent(ids.len(), 64, |n| async move {
-        hostile.call_until_ok(n, &start_request(&ids[n], "sorted")).await;
+        hostile
+            .call_until_ok::<_, ()>(n, &start_request(&ids[n], "sorted"))
+            .await;
     })
     .await;
     let query = format!("ORDER BY {}", ["RunId"; 40_000].join(","));
