@@ -3,7 +3,7 @@
 //! By default, openraft gives each group a heartbeat timer and an election timer. Instead, a single timer triggers the
 //! heartbeats of all groups that this node leads. They are sent at the same moment, so they share a write to the
 //! socket. A group's election timer runs only while its leader is unknown or silent, which is when an election may be
-//! needed.
+//! needed. With each pulse, the ticker also aborts the incoming snapshots that their replicas have overtaken.
 //!
 //! # Contract
 //! - A leader sends a heartbeat every [`crate::RaftConfig::heartbeat`], unless its group is idle. An idle group sends
@@ -136,6 +136,9 @@ pub(crate) async fn run_ticker(groups: Groups, heartbeat: Duration) {
         if now >= pulse_at {
             pulse_at = next_tick(env.config.pulse_interval());
             pulses.send(env, &open);
+            for group in &open {
+                groups.node.snapshots.abort_overtaken(group.id(), group.applied());
+            }
         }
         let overdue = open.iter().filter(|group| group.update_election_timer()).count();
         if overdue > 0 {

@@ -217,9 +217,8 @@ fn snapshot_query(node: &Node, group: &Group, body: Bytes) -> Result<Bytes, Stat
     if group.is_suspended() {
         return Err(Status::Suspended);
     }
-    let mut report = node
-        .snapshots
-        .report(group.id(), group.applied(), transfer, &group.inner.config);
+    node.snapshots.renew(group.id(), transfer);
+    let mut report = node.snapshots.report(group.id(), group.applied(), &group.inner.config);
     // An installation may have ended meanwhile. A report that showed neither it nor its result would cost a transfer.
     report.applied = group.applied();
     Ok(frame::response(&report))

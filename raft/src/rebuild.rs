@@ -16,9 +16,11 @@
 //!   log has entries of a child that exists nowhere else. [`Rebuild::lost_split`] reports this.
 //! - Each group is installed atomically and durably, so a rebuild that starts again keeps the groups that are complete.
 //! - Groups that are complete are served to other nodes, so nodes that rebuild at the same time can help each other.
+//! - A fetch fails if its source delivers no bytes for [`HUNG_SOURCE_TIMEOUT`], even if it renews the transfer. The
+//!   wait for the source's other transfers does not count. Such a source is asked last from then on, and is given more
+//!   time, so that a rebuild also ends if its only source needs longer to export a file.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -30,6 +32,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use prost::Message;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::{Error, UnsupportedLevel};
 use crate::frame::{
@@ -40,13 +43,17 @@ use crate::inbound::{decode, snapshot_response};
 use crate::log_store::decode_vote;
 use crate::network::Link;
 use crate::shared::{AppliedState, Shared, overlap, slots};
-use crate::snapshot::{Files, IDLE_TIMEOUT, Snapshots};
+use crate::snapshot::{Files, HUNG_SOURCE_TIMEOUT, IDLE_TIMEOUT, Snapshots};
 use crate::transport::{Lane, TransportError};
 use crate::types::{self, Vote};
 use crate::{GroupId, NodeId, snapshot_send};
 
 /// How long a source may take to begin sending a snapshot. Sending all of it may take longer.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// How often a fetch checks the progress of its transfer.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The time that a source is given to deliver bytes doubles after each slow failure, at most this many times.
+const DOUBLINGS_MAX: u32 = 3;
 
 /// Rebuilds the state store in [`Env::state`], which is empty or from an unfinished rebuild. It is cheap to clone.
 #[derive(Debug, Clone)]
@@ -61,7 +68,8 @@ struct Inner {
     /// The group and the transfer id of the current fetch. Any other snapshot is refused: a leader that sent it would
     /// count on this node having it, but the new store is discarded if the rebuild fails.
     expected: Mutex<Option<(GroupId, u64)>>,
-    received_requests: AtomicU64,
+    /// For each source, the number of fetches that failed after [`HUNG_SOURCE_TIMEOUT`] or more.
+    slow_failures: Mutex<BTreeMap<NodeId, u32>>,
     /// The groups that need rows.
     needed: Mutex<BTreeSet<GroupId>>,
     /// The extents of the groups whose rows are complete.
@@ -86,14 +94,14 @@ impl Rebuild {
         let installed = Mutex::new(claim_installed(&*env.state, &snapshots)?);
         let expected = Mutex::default();
         let previous = Mutex::default();
-        let received_requests = AtomicU64::new(0);
+        let slow_failures = Mutex::default();
         let lost_split = OnceLock::new();
         let needed = Mutex::new(groups_with_entries(&env.log).into_iter().collect());
         let inner = Inner {
             env,
             snapshots,
             expected,
-            received_requests,
+            slow_failures,
             needed,
             installed,
             previous,
@@ -155,6 +163,14 @@ impl Rebuild {
         })
     }
 
+    /// Returns `nodes` in the order in which to fetch from them. Those that have kept a fetch waiting in vain come
+    /// last, so that a hung disk does not delay every group.
+    pub fn order_sources(&self, nodes: BTreeSet<NodeId>) -> Vec<NodeId> {
+        let mut sources: Vec<NodeId> = nodes.into_iter().collect();
+        sources.sort_by_key(|node| self.slow_failures(*node));
+        sources
+    }
+
     /// Fetches a group's rows from its replica on node `from`.
     ///
     /// # Errors
@@ -167,8 +183,13 @@ impl Rebuild {
             } = &*self.inner;
             let transfer = snapshots.new_transfer_id();
             *expected.lock() = Some((group, transfer));
+            let began = Instant::now();
             let fetched = self.receive(group, from, transfer).await;
             *expected.lock() = None;
+            if fetched.is_err() && began.elapsed() >= HUNG_SOURCE_TIMEOUT {
+                *self.inner.slow_failures.lock().entry(from).or_default() += 1;
+            }
+
             let (files, vote) = fetched.inspect_err(|_| snapshots.forget(group))?;
             self.install(group, files, Some(vote)).await
         })
@@ -187,7 +208,6 @@ impl Rebuild {
             env,
             snapshots,
             expected,
-            received_requests,
             ..
         } = &*self.inner;
         match kind {
@@ -196,7 +216,6 @@ impl Rebuild {
                 if *expected.lock() != Some((group, open.transfer)) {
                     return Err(Status::NoSuchGroup);
                 }
-                received_requests.fetch_add(1, Ordering::Relaxed);
                 if self.has_lost_split(group, &open) {
                     self.inner.lost_split.get_or_init(|| group);
                 }
@@ -205,20 +224,19 @@ impl Rebuild {
             }
             Kind::SnapshotChunk => {
                 let (chunk, bytes) = frame::decode_sized::<SnapshotChunk>(body).ok_or(Status::Malformed)?;
-                let written = snapshots.chunk(group, chunk, bytes).await;
-                received_requests.fetch_add(written.is_ok().into(), Ordering::Relaxed);
-                Ok(snapshot_response(written))
+                Ok(snapshot_response(snapshots.chunk(group, chunk, bytes).await))
             }
             Kind::SnapshotQuery => {
                 let SnapshotQuery { transfer } = decode(body)?;
                 if *expected.lock() != Some((group, transfer)) {
                     return Err(Status::NoSuchGroup);
                 }
-                received_requests.fetch_add(1, Ordering::Relaxed);
-                Ok(frame::response(&snapshots.report(group, 0, transfer, &env.config)))
+                snapshots.renew(group, transfer);
+                Ok(frame::response(&snapshots.report(group, 0, &env.config)))
             }
             Kind::SnapshotFetch => {
-                let shared = Shared::load(group, env.state.clone(), env.observer.clone(), &env.tasks).await;
+                let load = Shared::load(group, env.state.clone(), env.observer.clone(), &env.tasks);
+                let shared = timeout(HUNG_SOURCE_TIMEOUT, load).await.map_err(|_| Status::Stopped)?;
                 let shared = Arc::new(shared.map_err(|_| Status::Stopped)?.ok_or(Status::NoSuchGroup)?);
                 let transport = env.transport.clone();
                 let config = env.config.clone();
@@ -246,40 +264,68 @@ impl Rebuild {
 
     /// Asks `from` to send a snapshot, and returns it with the sender's vote.
     async fn receive(&self, group: GroupId, from: NodeId, transfer: u64) -> Result<(Files, Vote), Error> {
-        let Inner { env, snapshots, .. } = &*self.inner;
+        let patience = HUNG_SOURCE_TIMEOUT * 2_u32.pow(self.slow_failures(from).min(DOUBLINGS_MAX));
+        tokio::select! {
+            biased;
+            sent = self.request_rows(group, from, transfer) => sent?,
+            () = self.until_stalled(group, transfer, patience) => {
+                return Err(Error::Busy(format!("the node has sent no rows for {patience:?}; check its disk")));
+            }
+        }
+
+        let done = self.inner.snapshots.done(group, transfer).await;
+        let (vote, files) = done.map_err(Error::Rejected)?;
+        Ok((files, vote))
+    }
+
+    /// Sends the request for a snapshot, and waits until the source has stopped sending.
+    async fn request_rows(&self, group: GroupId, from: NodeId, transfer: u64) -> Result<(), Error> {
         let fetch = SnapshotFetch {
             transfer,
             index_min: self.index_min(group),
         };
         let request = frame::request(Kind::SnapshotFetch, group, &fetch);
-        match env.transport.call(from, Lane::Snapshot, request, FETCH_TIMEOUT).await {
+        let transport = &self.inner.env.transport;
+        match transport.call(from, Lane::Snapshot, request, FETCH_TIMEOUT).await {
             Ok(raw) => match frame::decode_response::<SnapshotResponse>(raw) {
-                Ok(response) if response.rejection.is_empty() => {}
-                Ok(response) => return Err(Error::Rejected(response.rejection)),
-                Err(Status::NoSuchGroup) => {
-                    return Err(Error::Rejected(
-                        "the node has no sound replica of the group".to_string(),
-                    ));
-                }
-                Err(status) => return Err(Error::Busy(format!("the node responded with {status:?}"))),
+                Ok(response) if response.rejection.is_empty() => Ok(()),
+                Ok(response) => Err(Error::Rejected(response.rejection)),
+                Err(Status::NoSuchGroup) => Err(Error::Rejected(
+                    "the node has no sound replica of the group".to_string(),
+                )),
+                Err(status) => Err(Error::Busy(format!("the node responded with {status:?}"))),
             },
-            Err(TransportError::Timeout) => self.wait_while_receiving().await,
-            Err(error @ TransportError::Unreachable) => return Err(Error::Busy(error.to_string())),
+            Err(TransportError::Timeout) => self.wait_while_receiving(group, transfer).await,
+            Err(error @ TransportError::Unreachable) => Err(Error::Busy(error.to_string())),
         }
-        let (vote, files) = snapshots.done(group, transfer).await.map_err(Error::Rejected)?;
-        Ok((files, vote))
     }
 
     /// Waits until no more requests arrive. The source keeps sending after the call has timed out.
-    async fn wait_while_receiving(&self) {
-        let received_requests = &self.inner.received_requests;
+    async fn wait_while_receiving(&self, group: GroupId, transfer: u64) -> Result<(), Error> {
+        while let Some(idle) = self.inner.snapshots.idle_times(group, transfer) {
+            if idle.since_request >= IDLE_TIMEOUT {
+                return Ok(());
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+        Err(Error::Busy(format!(
+            "the node is not sending the rows after {FETCH_TIMEOUT:?}"
+        )))
+    }
+
+    /// Returns once the transfer has been opened, and has then delivered no bytes for `patience`.
+    async fn until_stalled(&self, group: GroupId, transfer: u64, patience: Duration) {
         loop {
-            let before = received_requests.load(Ordering::Relaxed);
-            tokio::time::sleep(IDLE_TIMEOUT).await;
-            if received_requests.load(Ordering::Relaxed) == before {
+            sleep(CHECK_INTERVAL).await;
+            let idle = self.inner.snapshots.idle_times(group, transfer);
+            if idle.is_some_and(|idle| idle.since_delivery >= patience) {
                 return;
             }
         }
+    }
+
+    fn slow_failures(&self, source: NodeId) -> u32 {
+        self.inner.slow_failures.lock().get(&source).copied().unwrap_or(0)
     }
 
     async fn install(&self, group: GroupId, snapshot: Files, source_vote: Option<Vote>) -> Result<(), Error> {

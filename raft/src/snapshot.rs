@@ -60,6 +60,10 @@ pub(crate) const PATIENCE_MIN: Duration = Duration::from_secs(4);
 const PATIENCE_DIVISOR: u32 = 4;
 /// The time that a sender is given to export a file and to pause after it.
 const STEP_TIME_MAX: Duration = Duration::from_secs(30);
+/// A node that serves a rebuild is taken to have a hung disk if one step takes this long (`rebuild.rs`).
+pub(crate) const HUNG_SOURCE_TIMEOUT: Duration = Duration::from_secs(300);
+// A sender may need an export, a pause and all repetitions of a request to deliver one chunk.
+const _: () = assert!(HUNG_SOURCE_TIMEOUT.as_secs() > STEP_TIME_MAX.as_secs() + IDLE_TIMEOUT.as_secs());
 /// The free space that a disk should keep, called its *reserve*: this many bytes, or 5% of the disk if that is less.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 /// An export stops if less than this is free, or less than a quarter of a small disk's reserve.
@@ -139,6 +143,15 @@ struct Incoming {
     advanced: Instant,
     /// Held while a chunk is written. The chunks behind it wait in their order of arrival.
     writing: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// For how long nothing has happened in an incoming transfer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct IdleTimes {
+    /// The time since the sender's last request, which may have been a renewal.
+    pub since_request: Duration,
+    /// The time since the last new chunk was stored, or else since the transfer was opened.
+    pub since_delivery: Duration,
 }
 
 /// An installation that is running or has ended.
@@ -384,22 +397,41 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Describes the snapshot that a replica is receiving or installing. `applied` is the replica's applied index.
-    /// `renewed` is the transfer whose sender is asking, or 0.
-    pub fn report(&self, group: GroupId, applied: u64, renewed: u64, config: &RaftConfig) -> SnapshotReport {
-        let receiving = {
-            let mut incoming = self.incoming.lock();
-            if incoming
-                .get(&group)
-                .is_some_and(|transfer| transfer.applied.index() <= applied)
-            {
-                incoming.remove(&group);
-            }
-            if let Ok(transfer) = find(&mut incoming, group, renewed) {
-                transfer.touched = Instant::now();
-            }
-            incoming.get(&group).map(Incoming::describe)
-        };
+    /// Notes that the sender of a transfer is alive. Does nothing if there is no such transfer.
+    pub fn renew(&self, group: GroupId, transfer: u64) {
+        if let Ok(found) = find(&mut self.incoming.lock(), group, transfer) {
+            found.touched = Instant::now();
+        }
+    }
+
+    /// Aborts the group's transfer and deletes its files, if the replica's `applied` index has overtaken it. The
+    /// heartbeat ticker calls this, because no request about the transfer arrives once its sender has died.
+    pub fn abort_overtaken(&self, group: GroupId, applied: u64) {
+        let mut incoming = self.incoming.lock();
+        if incoming.get(&group).is_some_and(|found| found.is_overtaken(applied)) {
+            incoming.remove(&group);
+        }
+    }
+
+    /// Returns `None` if the transfer has not been opened, or has ended.
+    pub fn idle_times(&self, group: GroupId, transfer: u64) -> Option<IdleTimes> {
+        let incoming = self.incoming.lock();
+        let found = incoming.get(&group).filter(|found| found.transfer == transfer)?;
+        Some(IdleTimes {
+            since_request: found.touched.elapsed(),
+            since_delivery: found.advanced.elapsed(),
+        })
+    }
+
+    /// Describes the snapshot that a replica is receiving or installing. `applied` is the replica's applied index. A
+    /// transfer that the replica has overtaken is left out.
+    pub fn report(&self, group: GroupId, applied: u64, config: &RaftConfig) -> SnapshotReport {
+        let receiving = self
+            .incoming
+            .lock()
+            .get(&group)
+            .filter(|found| !found.is_overtaken(applied))
+            .map(Incoming::describe);
         let incoming = receiving.or_else(|| self.installs.lock().get(&group)?.describe(config));
         SnapshotReport { applied, incoming }
     }
@@ -685,6 +717,10 @@ impl Install {
 }
 
 impl Incoming {
+    fn is_overtaken(&self, applied: u64) -> bool {
+        self.applied.index() <= applied
+    }
+
     fn describe(&self) -> IncomingSnapshot {
         let worked = self.advanced - self.opened;
         let patience = (worked / PATIENCE_DIVISOR).clamp(PATIENCE_MIN, IDLE_TIMEOUT);

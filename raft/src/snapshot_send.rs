@@ -36,7 +36,7 @@ use crate::frame::{
 use crate::log_store::decode_vote;
 use crate::network::Link;
 use crate::shared::{AppliedState, LogRetentionGuard};
-use crate::snapshot::{IDLE_TIMEOUT, NO_SUCH_TRANSFER, PATIENCE_MIN};
+use crate::snapshot::{HUNG_SOURCE_TIMEOUT, IDLE_TIMEOUT, NO_SUCH_TRANSFER, PATIENCE_MIN};
 use crate::snapshot_export::Export;
 use crate::snapshot_throttle::Throttle;
 use crate::transport::{Lane, TransportError};
@@ -107,10 +107,17 @@ pub(crate) async fn serve_fetch(link: &Link, to: NodeId, fetch: SnapshotFetch) -
     // Keep the entries that follow the snapshot. If this replica leads, the receiver can then catch up without a second
     // snapshot.
     let _kept = shared.keep_log_after(applied);
-    // Here the estimate only serves to show progress, so the transfer can do without it.
-    let estimated_bytes = link.snapshots.estimate_bytes(shared).await.unwrap_or(0);
+    // The receiver cannot tell this step from the wait for a permit, so the time limit must be on this side.
+    let prepare = async {
+        // Here the estimate only serves to show progress, so the transfer can do without it.
+        let estimated_bytes = link.snapshots.estimate_bytes(shared).await.unwrap_or(0);
+        Export::open(link).await.map(|export| (export, estimated_bytes))
+    };
+    let Ok(prepared) = timeout(HUNG_SOURCE_TIMEOUT, prepare).await else {
+        return Err("the node's disk does not respond".to_string());
+    };
+    let (export, estimated_bytes) = prepared.map_err(|error| error.to_string())?;
     let mut transfer = Transfer::new(link, to, fetch.transfer, estimated_bytes);
-    let export = Export::open(link).await.map_err(|error| error.to_string())?;
     // Read the vote after the rows, so that it is at least that of the leader that committed them.
     let vote = stored_vote(link).ok_or("the node's replica has no stored vote")?;
 

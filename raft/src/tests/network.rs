@@ -14,7 +14,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::{Groups, Lane, NodeId, RoundTrip, Transport, TransportError};
+use crate::{Groups, Lane, NodeId, Rebuild, RoundTrip, Transport, TransportError};
 
 #[derive(Clone)]
 pub(crate) struct Network {
@@ -23,7 +23,7 @@ pub(crate) struct Network {
 
 struct Inner {
     rng: SmallRng,
-    nodes: BTreeMap<NodeId, Groups>,
+    nodes: BTreeMap<NodeId, Receiver>,
     /// The (sender, receiver) pairs whose frames are dropped.
     cuts: BTreeSet<(NodeId, NodeId)>,
     /// Frames dropped per thousand.
@@ -35,6 +35,13 @@ struct Inner {
     distances: BTreeMap<(NodeId, NodeId), Duration>,
     pipes: BTreeMap<(NodeId, NodeId, Lane), mpsc::UnboundedSender<Frame>>,
     calls: BTreeMap<Lane, u64>,
+}
+
+/// What handles a node's requests.
+#[derive(Clone)]
+enum Receiver {
+    Groups(Groups),
+    Rebuild(Rebuild),
 }
 
 struct Frame {
@@ -69,7 +76,12 @@ impl Network {
     }
 
     pub fn connect(&self, node: NodeId, groups: Groups) {
-        self.inner.lock().nodes.insert(node, groups);
+        self.inner.lock().nodes.insert(node, Receiver::Groups(groups));
+    }
+
+    /// Passes the node's requests to `rebuild` instead of its groups.
+    pub fn connect_rebuild(&self, node: NodeId, rebuild: Rebuild) {
+        self.inner.lock().nodes.insert(node, Receiver::Rebuild(rebuild));
     }
 
     pub fn disconnect(&self, node: NodeId) {
@@ -164,10 +176,13 @@ async fn deliver(network: Network, from: NodeId, to: NodeId, lane: Lane, mut fra
         if !network.passes(from, to) {
             continue;
         }
-        let Some(groups) = network.inner.lock().nodes.get(&to).cloned() else {
+        let Some(receiver) = network.inner.lock().nodes.get(&to).cloned() else {
             continue;
         };
-        let response = groups.handle(from, lane, frame.payload);
+        let response = match receiver {
+            Receiver::Groups(groups) => groups.handle(from, lane, frame.payload),
+            Receiver::Rebuild(rebuild) => rebuild.handle(from, frame.payload),
+        };
         let network = network.clone();
         tokio::spawn(async move {
             let response = response.await;

@@ -1,11 +1,16 @@
-//! A rebuilt store has each slot once, although its sources are on different sides of a split.
+//! A rebuilt store has each slot once, although its sources are on different sides of a split. A rebuild gives up on a
+//! source that delivers nothing.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bristlecone_storage::state::{ModelOptions, ModelStore, StateStore};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Cluster;
-use super::cluster::{key, put};
+use super::cluster::{extent, key, put};
+use super::snapshots::staged;
+use crate::snapshot::HUNG_SOURCE_TIMEOUT;
 use crate::{Decision, Env, Error, Rebuild, Split};
 
 /// Returns a rebuild that uses the log of node 1, and the store that it fills.
@@ -73,4 +78,54 @@ async fn a_parent_from_before_a_split_gives_way_to_its_child() {
             Some(&value[..])
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn fetch_gives_up_on_a_source_that_only_renews_but_not_on_a_queued_and_slow_one() {
+    const HUNG: u64 = 1;
+    const SLOW: u64 = 2;
+    const REBUILT: u64 = 3;
+    let value = [1; 2048];
+    let mut cluster = Cluster::with_sleep(231, 0).await;
+    cluster.config.snapshot_chunk_bytes = 1024;
+    // To the receiver, a source that pauses for a day looks like one whose disk hangs in an export.
+    for (node, pause) in [
+        (HUNG, Duration::from_secs(24 * 3_600)),
+        (SLOW, HUNG_SOURCE_TIMEOUT * 3 / 4),
+        (REBUILT, Duration::ZERO),
+    ] {
+        cluster.config.snapshot_pause_per_kib = pause;
+        cluster.add_node(node).await;
+    }
+    cluster.create(1, extent(0, 1024), &[HUNG, SLOW]).await;
+    cluster.lead(1).await.put(1, "row", &value).await.expect("applied");
+    cluster.converge(1).await;
+    let rebuild = Rebuild::new(cluster.groups(REBUILT).node.env.clone()).expect("a staging directory");
+    cluster.network.connect_rebuild(REBUILT, rebuild.clone());
+    assert_eq!(rebuild.order_sources([HUNG, SLOW].into()), [HUNG, SLOW]);
+
+    let fetched = timeout(HUNG_SOURCE_TIMEOUT * 3 / 2, rebuild.fetch(1, HUNG)).await;
+    let error = fetched.expect("a bounded wait").expect_err("no rows");
+    assert!(
+        matches!(&error, Error::Busy(reason) if reason.contains("has sent no rows")),
+        "{error}"
+    );
+    assert_eq!(rebuild.order_sources([HUNG, SLOW].into()), [SLOW, HUNG]);
+    assert_eq!(staged(&cluster, REBUILT), Vec::<String>::new());
+    cluster
+        .until("the end of the export", |cluster| staged(cluster, HUNG).is_empty())
+        .await;
+
+    // Both the wait for a permit and the transfer take longer than the timeout.
+    let sends = &cluster.groups(SLOW).node.snapshots.sends;
+    let permits = sends.acquire_many(2).await.expect("all permits");
+    let other_transfers = async move {
+        sleep(HUNG_SOURCE_TIMEOUT * 5 / 4).await;
+        drop(permits);
+        Instant::now()
+    };
+    let (released_at, fetched) = tokio::join!(other_transfers, rebuild.fetch(1, SLOW));
+    fetched.expect("fetched");
+    assert!(released_at.elapsed() > HUNG_SOURCE_TIMEOUT);
+    assert_eq!(cluster.value(REBUILT, 1, "row"), Some(value.to_vec()));
 }

@@ -1,8 +1,11 @@
 //! A snapshot transfer survives changes of leader, and starts over only if one of its ends is lost.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use tokio::time::{sleep, timeout};
 
 use super::cluster::{extent, put};
@@ -14,6 +17,40 @@ use crate::{Group, Lane, NodeId, RaftConfig};
 /// The size of the values in the snapshot. Sending them takes about 40 seconds.
 const BYTES: u64 = 4_000_000;
 const RECEIVER: NodeId = 4;
+
+/// Records only `raft_snapshot_discarded_bytes`, summed over the nodes that start while it is the thread's recorder.
+#[derive(Default)]
+struct DiscardedBytes(Arc<AtomicU64>);
+
+impl DiscardedBytes {
+    fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Recorder for DiscardedBytes {
+    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+        if key.name() == "raft_snapshot_discarded_bytes" {
+            Counter::from_arc(self.0.clone())
+        } else {
+            Counter::noop()
+        }
+    }
+
+    fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
+        Gauge::noop()
+    }
+
+    fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
+        Histogram::noop()
+    }
+}
 
 /// Returns settings with which transfers are slow, and replicas keep no log that they are not told to.
 fn slow_config() -> RaftConfig {
@@ -125,11 +162,49 @@ async fn sender_that_is_cut_off_from_the_voters_finishes() {
 
 #[tokio::test(start_paused = true)]
 async fn transfer_starts_over_if_its_sender_dies() {
+    let discarded = DiscardedBytes::default();
+    let _recording = metrics::set_default_local_recorder(&discarded);
     let (mut cluster, shard) = transferring(305).await;
+    let acknowledged = sent(&cluster);
     cluster.crash(shard.group.status().leader);
     cluster.until("a new transfer", |cluster| sent(cluster) > 0).await;
     assert_sent_once(&cluster).await;
     assert_eq!(staged(&cluster, RECEIVER), Vec::<String>::new());
+
+    // Only the first transfer counts. One of its chunks may have been in flight.
+    let expected = acknowledged..=acknowledged + cluster.config.snapshot_chunk_bytes as u64;
+    assert!(expected.contains(&discarded.get()), "{} bytes", discarded.get());
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_of_a_dead_sender_are_deleted_once_the_replica_catches_up_from_the_log() {
+    let discarded = DiscardedBytes::default();
+    let _recording = metrics::set_default_local_recorder(&discarded);
+    let cluster = Cluster::of_three(316).await;
+    let mut shard = cluster.lead(1).await;
+    // The transfer has the state of node 1, so another follower must receive it.
+    let receiver = if shard.group.status().leader == 2 { 3 } else { 2 };
+    let others: Vec<NodeId> = (1..=3).filter(|node| *node != receiver).collect();
+    cluster.converge(1).await;
+    cluster.network.isolate(receiver, &others);
+    let index = shard.put(3, "missed", b"1").await.expect("a decision").index;
+    cluster
+        .until("the entry", |cluster| cluster.group(1, 1).applied() >= index)
+        .await;
+
+    let snapshots = &cluster.groups(receiver).node.snapshots;
+    snapshots.open(1, &stream_open(&cluster)).await.expect("opened");
+    send_file(snapshots, 0, false).await.expect("the first file");
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(staged(&cluster, receiver).len(), 1);
+    assert_eq!(discarded.get(), 0);
+
+    cluster.network.heal();
+    cluster
+        .until("the deletion", |cluster| staged(cluster, receiver).is_empty())
+        .await;
+    assert_eq!(discarded.get(), b"rows".len() as u64);
+    assert!(cluster.installs().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -369,8 +444,8 @@ async fn transfer_stalls_if_its_sender_is_silent_or_delivers_nothing() {
     let cluster = Cluster::with_config(309, 4, config()).await;
     cluster.create(1, extent(0, 1024), &[1, 2, 3]).await;
     let snapshots = &cluster.groups(RECEIVER).node.snapshots;
-    let is_stalled = |applied, renewed| {
-        let report = snapshots.report(1, applied, renewed, &cluster.config);
+    let is_stalled = |applied| {
+        let report = snapshots.report(1, applied, &cluster.config);
         report.incoming.map(|incoming| incoming.is_stalled)
     };
     snapshots.open(1, &stream_open(&cluster)).await.expect("opened");
@@ -384,17 +459,20 @@ async fn transfer_stalls_if_its_sender_is_silent_or_delivers_nothing() {
         (10, 7, true),
     ] {
         sleep(Duration::from_secs(seconds)).await;
-        assert_eq!(is_stalled(0, renewed), Some(expected), "after {seconds} seconds");
+        snapshots.renew(1, renewed);
+        assert_eq!(is_stalled(0), Some(expected), "after {seconds} seconds");
     }
 
     // A transfer that has worked for 40 seconds is worth a longer wait.
     send_file(snapshots, 0, false).await.expect("the first file");
     for (seconds, expected) in [(9, false), (2, true)] {
         sleep(Duration::from_secs(seconds)).await;
-        assert_eq!(is_stalled(0, 0), Some(expected), "after {seconds} seconds");
+        assert_eq!(is_stalled(0), Some(expected), "after {seconds} seconds");
     }
 
-    // The replica has overtaken the snapshot.
-    assert_eq!(is_stalled(100, 7), None);
+    // The replica has overtaken the snapshot. The report leaves it out, but changes nothing.
+    assert_eq!(is_stalled(100), None);
+    assert_eq!(is_stalled(0), Some(true));
+    snapshots.abort_overtaken(1, 100);
     assert_eq!(staged(&cluster, RECEIVER), Vec::<String>::new());
 }

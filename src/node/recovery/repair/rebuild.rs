@@ -205,7 +205,7 @@ impl Repairer<'_> {
     async fn fetch(&self, rebuild: &Rebuild, group: u64) -> anyhow::Result<Result<(), String>> {
         let name = group_name(group);
         let mut reasons = Vec::new();
-        for node in &self.other_members() - &self.diverged_nodes(group) {
+        for node in rebuild.order_sources(&self.other_members() - &self.diverged_nodes(group)) {
             // A fetch from a node that cannot supply the group fails immediately, so announce only one that takes time.
             let mut fetch = Box::pin(rebuild.fetch(group, node));
             let fetched = match tokio::time::timeout(ANNOUNCE_FETCH_AFTER, &mut fetch).await {
