@@ -655,7 +655,13 @@ mod tests {
             ),
             (
                 "history.defaultWorkflowTaskTimeout=-1",
-                "history.defaultWorkflowTaskTimeout: -1 is not a duration such as \"30s\"",
+                "history.defaultWorkflowTaskTimeout: -1 is not a duration such as \"30s\" \
+                 (a number without a unit means seconds; add a unit such as ms)",
+            ),
+            (
+                "bristlecone.maxCommitWindow=10",
+                "bristlecone.maxCommitWindow: 10 is above the maximum of 25ms \
+                 (a number without a unit means seconds; add a unit such as ms)",
             ),
             (
                 "bristlecone.maxCommitWindow=26ms",

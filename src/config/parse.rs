@@ -43,10 +43,10 @@ pub(super) fn chunk_events(limit: &mut usize, value: &Value) -> anyhow::Result<(
 pub(super) fn commit_window(limit: &mut i64, value: &Value) -> anyhow::Result<()> {
     let mut window_ms = 0;
     milliseconds(&mut window_ms, value)?;
-    anyhow::ensure!(
-        window_ms <= COMMIT_WINDOW_MS_MAX,
-        "{value} is above the maximum of {COMMIT_WINDOW_MS_MAX}ms"
-    );
+    if window_ms > COMMIT_WINDOW_MS_MAX {
+        let problem = format!("is above the maximum of {COMMIT_WINDOW_MS_MAX}ms");
+        return Err(duration_error(value, &problem));
+    }
     *limit = window_ms;
     Ok(())
 }
@@ -126,7 +126,7 @@ pub(super) fn fraction(limit: &mut u32, value: &Value) -> anyhow::Result<()> {
 /// Parses a duration such as `500ms` or `1h30m` into milliseconds. A plain number, quoted or not, means seconds.
 /// Rounds up, because zero often means "disabled".
 pub(super) fn milliseconds(limit: &mut i64, value: &Value) -> anyhow::Result<()> {
-    let bad = || anyhow!("{value} is not a duration such as \"30s\"");
+    let bad = || duration_error(value, "is not a duration such as \"30s\"");
     let seconds = match value {
         Value::String(text) => match text.parse() {
             Ok(seconds) => Some(seconds),
@@ -145,6 +145,16 @@ pub(super) fn milliseconds(limit: &mut i64, value: &Value) -> anyhow::Result<()>
         .filter(|ms| (0.0..=i64::MAX as f64 / 2.0).contains(ms))
         .ok_or_else(bad)? as i64;
     Ok(())
+}
+
+/// Returns the error for a duration with this `problem`. For a plain number, the error says how it was read.
+fn duration_error(value: &Value, problem: &str) -> anyhow::Error {
+    let is_plain_number = value.is_number() || value.as_str().is_some_and(|text| text.parse::<f64>().is_ok());
+    if is_plain_number {
+        anyhow!("{value} {problem} (a number without a unit means seconds; add a unit such as ms)")
+    } else {
+        anyhow!("{value} {problem}")
+    }
 }
 
 /// Parses a map of retry policy defaults. Missing fields get their built-in defaults.
