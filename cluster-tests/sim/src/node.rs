@@ -452,7 +452,8 @@ impl SimNode {
             Role::Join { seeds }
         };
         let address = |port: u16| std::net::SocketAddr::from((ip(self.number), port));
-        let usual = NodeConfig::development(address(7233));
+        let mut usual = NodeConfig::development(address(7233));
+        bristlecone_config::apply(&mut usual.settings, &options.settings).expect("the scenario's settings are valid");
         let mut limits = usual.settings.core.clone();
         limits.id_bytes_max = super::tenants::ID_BYTES_MAX;
         if options.tiny_runs {

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use bristlecone_config::Setting;
+
 use super::lasting::LastingFault;
 use super::rng::Rng;
 
@@ -152,6 +154,8 @@ pub struct Options {
     pub uses_relays: bool,
     /// The CPU pressure of all nodes. By default, it alternates between 0 and 1 every second.
     pub cpu_pressure: Option<f64>,
+    /// Dynamic settings for all nodes, as given with `--set`.
+    pub settings: Vec<Setting>,
     /// Whether each disk has a random size.
     pub unequal_disks: bool,
     /// Number of workers.
@@ -263,6 +267,7 @@ impl Options {
             has_takeovers: false,
             uses_relays: false,
             cpu_pressure: None,
+            settings: Vec::new(),
             unequal_disks: false,
             workers: rng.between(2..=3),
             workflows: rng.between(8..=24) * if seed % 20 == 16 { 8 } else { 1 },

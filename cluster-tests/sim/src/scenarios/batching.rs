@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_base::prometheus::Recorder;
+use bristlecone_config::Setting;
 use bristlecone_node::Internals;
 use bristlecone_proto::node::{QueueKey, TaskKind};
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest;
@@ -65,7 +66,7 @@ pub(super) async fn steady(seed: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Changes share their commits if tasks wait for polls.
+/// Changes share their commits if tasks wait for polls, unless the setting turns the window off.
 pub(super) async fn with_backlog(seed: u64) -> anyhow::Result<()> {
     let mut bench = Bench::new(seed, 1.0, SLOTS_PLENTY, BACKLOG_POLL_PERIOD).await?;
     bench.keep_in_flight(256);
@@ -77,6 +78,17 @@ pub(super) async fn with_backlog(seed: u64) -> anyhow::Result<()> {
     // A broker on another node costs one more, for the poll.
     let writes_max = if bench.has_local_broker()? { 4.8 } else { 5.8 };
     ensure!(cost.peer_writes <= writes_max, "violated: batching: {cost:.2?}");
+    ensure!(cost.delayed_commits > 0.0, "violated: batching: {cost:.2?}");
+    drop(bench);
+
+    let no_window: Setting = "bristlecone.maxCommitWindow=0s".parse().map_err(anyhow::Error::msg)?;
+    let mut bench = Bench::with_settings(seed, 1.0, SLOTS_PLENTY, BACKLOG_POLL_PERIOD, vec![no_window]).await?;
+    bench.keep_in_flight(256);
+    let cost = bench.measure().await?;
+    ensure!(
+        cost.delayed_commits == 0.0,
+        "violated: batching: with the window off: {cost:.2?}"
+    );
     Ok(())
 }
 
@@ -126,6 +138,16 @@ struct Totals {
 
 impl Bench {
     async fn new(seed: u64, cpu_pressure: f64, slots: usize, poll_period: Duration) -> anyhow::Result<Self> {
+        Self::with_settings(seed, cpu_pressure, slots, poll_period, Vec::new()).await
+    }
+
+    async fn with_settings(
+        seed: u64,
+        cpu_pressure: f64,
+        slots: usize,
+        poll_period: Duration,
+        settings: Vec<Setting>,
+    ) -> anyhow::Result<Self> {
         let metrics = METRICS.clone().context("the process has a recorder already")?;
         // The tiny segments and frequent flushes of other runs would add syncs.
         let segment_kib = 4 << 10;
@@ -146,6 +168,7 @@ impl Bench {
         };
         let cluster = TestCluster::unstarted(Options {
             cpu_pressure: Some(cpu_pressure),
+            settings,
             ..options
         })?
         .form()
