@@ -91,7 +91,7 @@ jobs:
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
           buildah manifest create all
           for file in *.image.tar; do buildah manifest add all "docker-archive:$file"; done
-          buildah manifest push --all --format oci --digestfile "$RUNNER_TEMP/digest" all "docker://$image:$version"
+          buildah manifest push --all --format v2s2 --digestfile "$RUNNER_TEMP/digest" all "docker://$image:$version"
           cosign sign --yes "$image@$(cat "$RUNNER_TEMP/digest")"
           helm push "bristlecone-$version.tgz" "oci://$charts" 2>&1 | tee "$RUNNER_TEMP/pushed"
           cosign sign --yes "$charts/bristlecone@$(sed -n 's/^Digest: //p' "$RUNNER_TEMP/pushed")"

@@ -110,6 +110,15 @@ mod security {
     }
 }
 
+mod one_node {
+    use super::*;
+
+    #[tier(ci, in_memory, needs(python_sdk))]
+    fn ci() {
+        run(&mut pytest("programs/test_one_node.py", "ci"));
+    }
+}
+
 mod safeguards {
     use super::*;
 

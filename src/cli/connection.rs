@@ -3,7 +3,8 @@
 //! # Contract
 //! Flags, environment variables and profiles have the same names and meaning as in the Temporal CLI. Flags override the
 //! environment, and the environment overrides the profile. An API key or any TLS setting turns TLS on, unless it is
-//! explicitly turned off.
+//! explicitly turned off. Without a profile and without TLS settings, a command that calls the node on its own machine
+//! uses that node's address, CA and admin key (`local_node.rs`).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,6 +17,8 @@ use bristlecone_base::tls::reload::Files;
 use bristlecone_base::tls::{Purpose, unix_now};
 use clap::builder::BoolishValueParser;
 use serde::Deserialize;
+
+use crate::local_node::{LocalNode, LocalTls};
 
 const ADDRESS_DEFAULT: &str = "127.0.0.1:7233";
 const HEADING: &str = "Connection";
@@ -168,12 +171,15 @@ impl ConnectionFlags {
     /// # Errors
     /// The profile is missing or invalid, or a certificate or key cannot be used.
     pub(super) fn resolve(&self, addresses: &[String]) -> anyhow::Result<Connection> {
-        let profile = self.read_profile()?;
         let mut addresses: Vec<String> = addresses
             .iter()
             .filter(|address| !address.is_empty())
             .cloned()
             .collect();
+        let profile = match self.read_profile()? {
+            Some(profile) => profile,
+            None => self.local_profile(&addresses)?,
+        };
         if addresses.is_empty() {
             addresses.push(profile.address.unwrap_or_else(|| ADDRESS_DEFAULT.to_string()));
         }
@@ -194,6 +200,67 @@ impl ConnectionFlags {
         })
     }
 
+    /// Returns the address of the node on this machine, and how to probe it. A probe sends no key, so it need not know
+    /// the node's CA.
+    ///
+    /// # Errors
+    /// A certificate or key cannot be used.
+    pub(super) fn resolve_probe(&self) -> anyhow::Result<(String, Connector)> {
+        let node = LocalNode::find();
+        let tls = node.as_ref().map(|node| ProfileTls {
+            disabled: matches!(node.tls, LocalTls::Off),
+            disable_host_verification: Some(true),
+            ..ProfileTls::default()
+        });
+        let connector = Connector {
+            tls: self.client_tls(tls, false)?,
+            ..Connector::default()
+        };
+        let address = node.map_or_else(|| ADDRESS_DEFAULT.to_string(), |node| node.address.to_string());
+        Ok((address, connector))
+    }
+
+    /// Returns a profile for the node on this machine, or an empty one if the flags are meant for another server.
+    fn local_profile(&self, addresses: &[String]) -> anyhow::Result<Profile> {
+        let Some(node) = LocalNode::find() else {
+            return Ok(Profile::default());
+        };
+        if self.has_tls_setting() || !addresses.iter().all(|address| node.is_at(address)) {
+            return Ok(Profile::default());
+        }
+
+        let tls = match &node.tls {
+            LocalTls::Off => ProfileTls {
+                disabled: true,
+                ..ProfileTls::default()
+            },
+            LocalTls::OwnCa(path) => ProfileTls {
+                server_ca_cert_path: Some(path.clone()),
+                ..ProfileTls::default()
+            },
+            // The key must not be sent to a server that cannot be verified.
+            LocalTls::External => return Ok(Profile::default()),
+        };
+        let mut profile = Profile {
+            address: Some(node.address.to_string()),
+            tls: Some(tls),
+            ..Profile::default()
+        };
+        if self.api_key.is_none() && self.api_key_file.is_none() {
+            profile.api_key = node.admin_keys()?.as_deref().and_then(first_key);
+        }
+        Ok(profile)
+    }
+
+    fn has_tls_setting(&self) -> bool {
+        let paths = [&self.tls_ca_path, &self.tls_cert_path];
+        let texts = [&self.tls_ca_data, &self.tls_cert_data, &self.tls_server_name];
+        self.tls.is_some()
+            || self.tls_disable_host_verification.is_some()
+            || paths.iter().any(|path| path.is_some())
+            || texts.iter().any(|text| text.is_some())
+    }
+
     fn given_api_key(&self) -> anyhow::Result<Option<String>> {
         let Some(path) = &self.api_key_file else {
             return Ok(self.api_key.clone());
@@ -204,16 +271,16 @@ impl ConnectionFlags {
         read_api_key(path).map(Some)
     }
 
-    fn read_profile(&self) -> anyhow::Result<Profile> {
+    fn read_profile(&self) -> anyhow::Result<Option<Profile>> {
         let path = self
             .config_file
             .clone()
             .or_else(|| default_config_file().filter(|path| path.is_file()));
         let mut file = path.as_deref().map(read_config_file).transpose()?.unwrap_or_default();
         let Some(name) = &self.profile else {
-            return Ok(file.profile.remove("default").unwrap_or_default());
+            return Ok(file.profile.remove("default"));
         };
-        file.profile.remove(name).with_context(|| match &path {
+        file.profile.remove(name).map(Some).with_context(|| match &path {
             Some(path) => format!("--profile {name} is not in {}", path.display()),
             None => format!("--profile {name} needs a configuration file; pass --config-file"),
         })
@@ -305,12 +372,13 @@ impl PemSetting {
 pub(super) fn read_api_key(path: &Path) -> anyhow::Result<String> {
     let text =
         bristlecone_base::config_file::read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
-    let key = text
-        .lines()
-        .map(str::trim)
-        .find(|line| !line.is_empty() && !line.starts_with('#'));
+    first_key(&text).with_context(|| format!("{} contains no key", path.display()))
+}
+
+fn first_key(text: &str) -> Option<String> {
+    let mut lines = text.lines().map(str::trim);
+    let key = lines.find(|line| !line.is_empty() && !line.starts_with('#'));
     key.map(str::to_string)
-        .with_context(|| format!("{} contains no key", path.display()))
 }
 
 fn read_config_file(path: &Path) -> anyhow::Result<ConfigFile> {

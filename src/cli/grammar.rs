@@ -10,7 +10,8 @@ use super::{Cli, hints};
 /// The rules, in Markdown. The table of [`VERBS`] follows them.
 pub(super) const RULES: &str = "\
 - A command is `bristlecone NOUN VERB`, where the noun is what the verb acts on. A second noun narrows the first, as \
-in `workflow limit set`. Only `start`, `start-dev`, `doctor`, `bench`, `completion` and `version` have no noun.
+in `workflow limit set`. Only `start`, `start-dev`, `ready`, `doctor`, `bench`, `completion` and `version` have no \
+noun.
 - A verb has one meaning. A report may be named after its content: `status`, `health`, `members`, `usage`, `whoami`.
 - A flag has the same name, short form and kind of value in every command. It follows the `temporal` CLI where that \
 has the same flag: `--address`, `-n`, `-w`, `-r`, `-s`, `-t`, `-q` and `-o`. Namespaces and workflows are always \
@@ -45,11 +46,19 @@ pub(super) const VERBS: &[(&str, &str)] = &[
 
 /// The verbs and reports that belong to one noun.
 const OWN_VERBS: &str = "\
-    abort clone configure confirm cutover drain finalize health hold init join leave lock members move plan \
-    prune rebalance rebuild recover release relocate remove repair-clock resume run schedule soft-delete split \
+    abort clone configure confirm cutover drain finalize health hold init invite join leave lock members move \
+    plan prune rebalance rebuild recover release relocate remove repair-clock resume run schedule soft-delete split \
     start take-over transfer-leader undelete undo undrain usage validate whoami";
 
-const WITHOUT_NOUN: [&str; 6] = ["start", "start-dev", "doctor", "bench", "completion", "version"];
+const WITHOUT_NOUN: [&str; 7] = [
+    "start",
+    "start-dev",
+    "ready",
+    "doctor",
+    "bench",
+    "completion",
+    "version",
+];
 
 /// Returns the path and the definition of every command and group of commands.
 pub(super) fn commands() -> Vec<(String, Command)> {

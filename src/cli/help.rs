@@ -99,6 +99,11 @@ Exit codes:
   2  The cluster is unhealthy (status, health), or the change is still in progress (drain, leave, rebalance)
   4  The cluster has lost a quorum (status, health)";
 
+pub(super) const CLUSTER_INVITE: &str = "\
+Examples:
+  # Save the settings for Compose's env_file, or for /etc/bristlecone/environment on the new machine
+  bristlecone cluster invite > join.env";
+
 pub(super) const CLUSTER_TOKEN: &str = "\
 Examples:
   # Create the token for a new cluster, and give it to every node

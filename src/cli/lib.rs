@@ -31,6 +31,7 @@ mod grammar;
 mod help;
 mod hints;
 mod kubernetes;
+mod local_node;
 mod logging;
 #[cfg(test)]
 mod mentions;
@@ -39,6 +40,7 @@ mod namespace;
 mod output;
 mod overrides;
 mod quarantine;
+mod ready;
 #[cfg(test)]
 mod reference;
 mod retention;
@@ -105,6 +107,11 @@ enum Command {
     /// Provide `server start-dev`, an alias of `start-dev` that SDK test environments use.
     #[command(subcommand)]
     Server(Server),
+    /// Check that the node on this machine serves clients, for a container's health check.
+    ///
+    /// Exits with 0 if it does, and otherwise with 1. Unlike `cluster health`, this succeeds while another node is
+    /// down, as long as this one has a quorum. It needs no API key.
+    Ready(ready::Args),
     /// Inspect and manage a cluster.
     #[command(subcommand, after_help = help::CLUSTER)]
     Cluster(cluster::Command),
@@ -273,6 +280,7 @@ fn dispatch(command: Command) -> anyhow::Result<Outcome> {
     match command {
         Command::Start(args) => start::run(*args),
         Command::StartDev(args) | Command::Server(Server::StartDev(args)) => start_dev::run(args),
+        Command::Ready(args) => serve::block_on(ready::run(args)),
         Command::Cluster(command) => cluster::run(command),
         Command::Shard(command) => shard::run(command),
         Command::Doctor(args) => doctor::run(&args),

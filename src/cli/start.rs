@@ -3,11 +3,14 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bristlecone_node::NodeConfig;
+use anyhow::Context;
 use bristlecone_node::server::ServerInfo;
 use bristlecone_node::server::files::StartSettings;
 use bristlecone_node::server::settings::Settings;
+use bristlecone_node::{Env, NodeConfig};
 
+use super::cert::secrets_dir;
+use super::local_node::{self, LocalNode};
 use super::signals::Signals;
 use super::{Outcome, environment, logging, serve};
 
@@ -24,7 +27,7 @@ impl Args {
     /// Returns the settings from the flags, the environment and the configuration file.
     pub(super) fn settings(&self) -> anyhow::Result<Settings> {
         let file = self.config.as_deref().map(Settings::from_file).transpose()?;
-        Ok(self.given().or(file.unwrap_or_default()))
+        self.given().or(file.unwrap_or_default()).with_container_defaults()
     }
 
     fn given(&self) -> Settings {
@@ -42,15 +45,30 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let source = StartSettings::new(args.given(), args.config, &settings, validate);
     let config = NodeConfig {
         source: Some(Arc::new(source)),
-        ..settings.into_config()?
+        ..settings.clone().into_config()?
     };
+    write_local_files(&settings, &config)?;
     serve::finish(runtime, serve::node(config, &signals, announce))
 }
 
 /// Checks the settings as [`run`] does.
 pub(super) fn validate(settings: Settings) -> anyhow::Result<()> {
     logging::filter(settings.log_level())?;
-    settings.into_config().map(drop)
+    settings.with_container_defaults()?.into_config().map(drop)
+}
+
+/// Creates the node's secrets, if it manages them itself, and describes the node for commands on this machine.
+fn write_local_files(settings: &Settings, config: &NodeConfig) -> anyhow::Result<()> {
+    let data_dir = config.data_dir.as_deref().context("--data-dir is required")?;
+    // Change nothing in a directory that another process uses, or that this version cannot use.
+    let _lock = Env::lock(config)?;
+    if let Some(plan) = settings.secrets_plan() {
+        secrets_dir::prepare(&plan, &local_node::hosts(settings, config))?;
+    }
+    if let Err(error) = LocalNode::new(settings, config).and_then(|node| node.save(data_dir)) {
+        tracing::warn!("commands on this machine will need flags to find this node: {error:#}");
+    }
+    Ok(())
 }
 
 fn announce(info: &ServerInfo) {

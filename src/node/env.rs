@@ -94,7 +94,10 @@ impl Env {
 
     /// The quick first step of [`Env::system`]: checks the limit on open files and the data's feature level, and locks
     /// the data directory.
-    pub(super) fn lock(config: &NodeConfig) -> anyhow::Result<Option<Arc<dyn DirLock>>> {
+    ///
+    /// # Errors
+    /// One of the checks fails, or the directory is locked or unusable.
+    pub fn lock(config: &NodeConfig) -> anyhow::Result<Option<Arc<dyn DirLock>>> {
         // Check early: running out of file descriptors in the log or the store would stop the node later.
         FileBudget::current().check()?;
         let Some(dir) = &config.data_dir else { return Ok(None) };

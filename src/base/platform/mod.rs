@@ -21,3 +21,10 @@ pub const OWN_SIGNALS: &[(Signal, &str)] = &[
 
 /// The numbers of the real-time signals.
 pub const REAL_TIME_SIGNALS: Range<i32> = if cfg!(target_os = "linux") { 34..65 } else { 0..0 };
+
+/// Returns the machine's host name in lowercase, or `None` if it has none that DNS could resolve.
+pub fn host_name() -> Option<String> {
+    let name = rustix::system::uname().nodename().to_str().ok()?.to_ascii_lowercase();
+    rustls::pki_types::DnsName::try_from(name.as_str()).ok()?;
+    Some(name)
+}

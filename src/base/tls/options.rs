@@ -18,7 +18,7 @@ pub struct TlsOptions {
 }
 
 /// Whether clients must present a certificate.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientAuth {
     /// A certificate is verified if the client presents one.
@@ -29,7 +29,7 @@ pub enum ClientAuth {
 }
 
 /// A version of the TLS protocol.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize, serde::Serialize)]
 pub enum TlsVersion {
     /// TLS 1.2.
     #[value(name = "1.2")]

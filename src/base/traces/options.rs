@@ -38,7 +38,7 @@ pub struct TraceOptions {
 }
 
 /// A transport of OTLP.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize, serde::Serialize)]
 pub enum Protocol {
     /// gRPC, usually on port 4317.
     #[default]

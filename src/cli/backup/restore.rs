@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use bristlecone_backup::{GroupPlan, PointRef, PointSelector, Repository, RestorePlan, format_time};
 use bristlecone_node::recovery::restore::{self, Occupant, Options, Share, Summary, Target};
+use bristlecone_node::server::container::PACKAGED_DATA_DIR;
 use bristlecone_proto::Required;
 use bristlecone_proto::record::{NodeIdentity, Restore, RestoredData};
 use bristlecone_runtime::{Tasks, UnixNanos};
@@ -42,7 +43,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     source: Source,
     /// The empty directory to restore into.
-    #[arg(long, env = "BRISTLECONE_DATA_DIR", value_name = "DIR")]
+    #[arg(long, env = "BRISTLECONE_DATA_DIR", default_value = PACKAGED_DATA_DIR, value_name = "DIR")]
     data_dir: PathBuf,
     /// Restore the newest point at or before this time, such as 2026-03-14T09:26:00Z [default: the newest point].
     #[arg(long, value_name = "TIME", value_parser = parse_time)]

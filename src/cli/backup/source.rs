@@ -4,32 +4,46 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use bristlecone_backup::{Error, OwnerLog, PointRef, PointSelector, Progress, Repository, format_time};
 use bristlecone_node::SystemEntropy;
 use bristlecone_objects as objects;
 use bristlecone_objects::{BlobUri, Keys, OutageRetry, Store, Stores};
 use bristlecone_proto::backup::ClusterDescription;
 use bristlecone_runtime::{Tasks, UnixNanos};
+use clap::error::ErrorKind;
+use clap::{ArgMatches, Command};
 use indicatif::{ProgressBar, ProgressStyle};
 
+use crate::local_node::LocalNode;
 use crate::output;
 
 /// Where the backups are, and how to decrypt them.
-#[derive(Debug, clap::Args)]
+#[derive(Debug)]
 pub(crate) struct Source {
-    /// Where the backups are: s3://, gs://, az:// or file://, as given to `backup run --to`.
-    #[arg(long, value_name = "URI")]
     pub(crate) from: BlobUri,
+    pub(crate) cluster_id: Option<String>,
+    pub(crate) key_file: Option<PathBuf>,
+    pub(crate) retry: Retry,
+}
+
+/// The flags from which a [`Source`] is made.
+#[derive(Debug, clap::Args)]
+struct SourceFlags {
+    /// Where the backups are: a directory, or an s3://, gs:// or az:// URI [default: the --backup-to of the node on
+    /// this machine].
+    #[arg(long, env = "BRISTLECONE_BACKUP_TO", value_name = "URI")]
+    from: Option<BlobUri>,
     /// The id of the cluster that was backed up. The default is the cluster that owns the workflows, or the one that
     /// --at or --point refers to.
     #[arg(long, value_name = "ID")]
-    pub(crate) cluster_id: Option<String>,
-    /// The file with the keys that the backups are encrypted with.
+    cluster_id: Option<String>,
+    /// The file with the keys that the backups are encrypted with [default: without --from, the node's
+    /// --backup-key-file].
     #[arg(long, env = "BRISTLECONE_BACKUP_KEY_FILE", value_name = "FILE")]
-    pub(crate) key_file: Option<PathBuf>,
+    key_file: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) retry: Retry,
+    retry: Retry,
 }
 
 /// How long to wait for an object store.
@@ -50,6 +64,53 @@ impl Retry {
             ));
         });
         Ok(Stores::system().open(uri)?.with_outage_retry(retry))
+    }
+}
+
+impl SourceFlags {
+    /// Fills in the settings of the node on this machine, if there is no `--from`.
+    ///
+    /// # Errors
+    /// Neither names a location.
+    fn resolve(&self) -> anyhow::Result<Source> {
+        let mut key_file = self.key_file.clone();
+        let from = match &self.from {
+            Some(from) => from.clone(),
+            None => {
+                let missing = "pass --from with the location of the backups";
+                let node = LocalNode::find().context(missing)?;
+                key_file = key_file.or_else(|| node.setting("backup-key-file").map(PathBuf::from));
+                node.setting("backup-to").context(missing)?.parse()?
+            }
+        };
+        Ok(Source {
+            from,
+            cluster_id: self.cluster_id.clone(),
+            key_file,
+            retry: self.retry,
+        })
+    }
+}
+
+impl clap::FromArgMatches for Source {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let source = SourceFlags::from_arg_matches(matches)?.resolve();
+        source.map_err(|error| clap::Error::raw(ErrorKind::MissingRequiredArgument, format!("{error:#}\n")))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl clap::Args for Source {
+    fn augment_args(command: Command) -> Command {
+        SourceFlags::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        SourceFlags::augment_args_for_update(command)
     }
 }
 

@@ -35,8 +35,8 @@ pub(super) struct Authority {
 /// A new certificate and its key, in PEM.
 pub(super) struct Issued {
     pub info: CertificateInfo,
-    cert: String,
-    key: String,
+    pub cert: String,
+    pub key: String,
 }
 
 impl Authority {

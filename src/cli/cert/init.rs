@@ -66,7 +66,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
 
 /// Returns a line with 256 random bits. The prefix `s` keeps the secret from starting with a hyphen, which would look
 /// like a flag.
-fn random_secret() -> String {
+pub(super) fn random_secret() -> String {
     format!("s{}\n", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()))
 }
 

@@ -4,7 +4,8 @@ mod authority;
 mod describe;
 mod init;
 mod issue;
-mod write;
+pub(crate) mod secrets_dir;
+pub(crate) mod write;
 
 use clap::Subcommand;
 

@@ -107,7 +107,8 @@ impl Target {
     }
 }
 
-async fn is_ready(channel: ApiChannel) -> bool {
+/// Returns whether a node says that it serves clients.
+pub(crate) async fn is_ready(channel: ApiChannel) -> bool {
     let checked = tokio::time::timeout(
         READINESS_TIMEOUT,
         HealthClient::new(channel).check(HealthCheckRequest::default()),

@@ -6,6 +6,7 @@ mod configure;
 mod drain;
 mod health;
 mod hold;
+mod invite;
 mod join;
 mod leave;
 mod members;
@@ -54,6 +55,12 @@ pub(super) enum Command {
     /// A node whose data differs from the majority restarts and repairs itself.
     #[command(after_help = help::CLUSTER_VERIFY)]
     Verify(verify::Args),
+    /// Print the settings with which new nodes join this cluster.
+    ///
+    /// Run this where a node runs. The output is a file of environment variables, with this node's address, its
+    /// secrets, and the settings that all nodes share. Any number of nodes can use the same file.
+    #[command(after_help = help::CLUSTER_INVITE)]
+    Invite(invite::Args),
     /// Add a waiting node to a cluster.
     ///
     /// The node at --address must have been started with an empty data directory, and without --bootstrap or --join.
@@ -94,8 +101,8 @@ pub(super) enum Command {
     ///
     /// Run this at a standby, or at a cluster that was restored, recovered or replaced. It tells the other cluster to
     /// stop, waits for its final restore point, and only then runs. If anything would be lost, it shows the loss and
-    /// exits with code 2, until you accept exactly that loss. The command is safe to interrupt and to repeat. See
-    /// docs/operate/standby.md.
+    /// asks. Without a terminal it exits with code 2 instead, until you accept exactly that loss. The command is safe
+    /// to interrupt and to repeat. See docs/operate/standby.md.
     TakeOver(take_over::Args),
     /// Rebuild a cluster that has permanently lost its quorum, from the surviving disks. Needs no running cluster.
     ///
@@ -130,6 +137,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Members(target) => members::run(target).await,
             Command::Health(args) => health::run(args).await,
             Command::Verify(args) => verify::run(args).await,
+            Command::Invite(args) => invite::run(&args),
             Command::Join(args) => join::run(args).await,
             Command::Drain(args) => drain::run(args).await,
             Command::Undrain(args) => drain::undrain(args).await,

@@ -55,6 +55,10 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
                 request.from = plan.owner_id;
                 request.stop = plan.stop;
             }
+            State::Loss(loss) if can_ask() && args.accept_loss.is_none() => {
+                confirm_loss(&request.from, &loss).await?;
+                request.accept_loss = loss.code;
+            }
             State::Loss(loss) => {
                 report_loss(&args, &request.from, &loss);
                 return Ok(Outcome::Unhealthy);
@@ -105,6 +109,21 @@ async fn confirm(args: &Args, plan: &TakeOverPlan) -> anyhow::Result<()> {
     ask_user(&format!("Stop cluster {owner} and run its workflows here?")).await
 }
 
+async fn confirm_loss(owner: &str, loss: &TakeOverLoss) -> anyhow::Result<()> {
+    loss.lines.iter().for_each(print_line);
+    if ask_user("Stop all workers now. Accept this loss?").await.is_ok() {
+        return Ok(());
+    }
+    if loss.is_owner_stopped {
+        bail!("this cluster stays held. {}", how_to_call_off(owner));
+    }
+    bail!("nothing was changed")
+}
+
+fn how_to_call_off(owner: &str) -> String {
+    format!("{owner} has been told to stop. To call the takeover off, run `bristlecone cluster resume` there.")
+}
+
 fn report_loss(args: &Args, owner: &str, loss: &TakeOverLoss) {
     if args.accept_loss.is_some() {
         output::warn("the code in --accept-loss is not for this loss");
@@ -125,9 +144,7 @@ fn report_loss(args: &Args, owner: &str, loss: &TakeOverLoss) {
         loss.code
     ));
     if loss.is_owner_stopped {
-        print_line(format_args!(
-            "{owner} has been told to stop. To call the takeover off, run `bristlecone cluster resume` there."
-        ));
+        print_line(how_to_call_off(owner));
     }
 }
 

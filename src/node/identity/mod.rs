@@ -15,6 +15,8 @@
 //! repair      like `identity`, with a record.Repair; present once the state store has needed a repair
 //! standby     like `identity`, with a backup.StandbyState; present until a standby's cluster has formed
 //! owner       like `identity`, with a SavedOwnership; present once the cluster has had a backup destination
+//! local.toml  how commands on this machine reach the node (`src/cli/local_node.rs`)
+//! server.pem  the certificate that a node with `--secrets-dir` has issued to itself, and its key
 //! LOCK        held while a process uses the directory
 //! log.mark    how far `log/` is synced (`storage::log`)
 //! ```
@@ -446,6 +448,9 @@ impl DataDir {
                     "snapshots",
                     "ballast",
                     "audit",
+                    "local",
+                    "secrets",
+                    "server",
                     PROMISE_FILE,
                     KEYRING_FILE,
                 ];

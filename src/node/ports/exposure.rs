@@ -16,8 +16,8 @@ impl NodeConfig {
         let gaps = self.gaps();
         ensure!(
             self.insecure || gaps.is_empty(),
-            "{}. `bristlecone cert init --dir DIR --host HOST` creates all of these files. Pass --insecure to start \
-             without them on a trusted network",
+            "{}. With --secrets-dir DIR, the node creates all of these files, and so does `bristlecone cert init \
+             --dir DIR --host HOST`. Pass --insecure to start without them on a trusted network",
             gaps.join("; ")
         );
         Ok(())

@@ -23,7 +23,7 @@ pub struct ArchivalFlags {
 }
 
 /// A value of `--archival-default`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ArchivePart {
     /// The histories of closed workflows.

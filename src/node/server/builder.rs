@@ -338,6 +338,14 @@ impl ServerBuilder {
              tracing subscriber; remove them from the configuration file"
         );
         ensure!(
+            settings.container.is_none()
+                && settings.secrets_dir.is_none()
+                && settings.shared_secrets.is_none()
+                && settings.tls_hosts.is_none(),
+            "container, secrets-dir, shared-secrets and tls-hosts apply only to `bristlecone start`; remove them from \
+             the configuration file"
+        );
+        ensure!(
             settings.has_data_dir() != self.in_memory,
             "set either a data directory or in_memory, but not both"
         );

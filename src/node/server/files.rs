@@ -47,9 +47,11 @@ impl StartSettings {
 
     fn problems(&self) -> anyhow::Result<FileProblems> {
         let file = self.file.as_deref().map(Settings::from_file).transpose()?;
-        let settings = self.fixed.clone().or(file.unwrap_or_default()).without_pipes();
+        let settings = self.fixed.clone().or(file.unwrap_or_default());
+        let settings = settings.with_container_defaults()?.without_pipes();
         let mut found = FileProblems::default();
-        for (_, problems) in settings.check_files() {
+        // The node has started, so the files of its secrets directory must exist too.
+        for (_, problems) in settings.clone().with_secret_files()?.check_files() {
             let errors = problems
                 .into_iter()
                 .filter(|problem| problem.severity == Severity::Error);

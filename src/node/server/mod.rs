@@ -5,11 +5,13 @@
 pub mod archival_flags;
 mod builder;
 pub mod console_flags;
+pub mod container;
 mod error;
 pub mod files;
 mod membership;
 pub mod namespace_flags;
 mod peer_tls_flags;
+pub mod secrets_dir;
 pub mod settings;
 mod supervisor;
 #[cfg(test)]

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use super::settings::Settings;
 use crate::{PeerCertificates, PeerTlsOptions};
 
-/// The value of `--join-token`, which `Debug` hides.
+/// The value of a secret setting, such as `--join-token`. `Debug` hides it.
 #[derive(Clone, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Token(String);
@@ -55,6 +55,12 @@ impl Settings {
             (None, Some(path), None) => Some(PeerTlsOptions::JoinTokenFile(path)),
             _ => bail!("only one of --join-token, --join-token-file and --peer-cert can be used"),
         })
+    }
+}
+
+impl Token {
+    pub(super) fn expose(&self) -> &str {
+        &self.0
     }
 }
 

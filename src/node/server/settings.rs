@@ -16,13 +16,14 @@ use bristlecone_api::console::ConsoleOptions;
 use bristlecone_base::config_file::read_file;
 use bristlecone_base::listen::host_of;
 use bristlecone_base::memory::Plan;
+use bristlecone_base::platform::host_name;
 use bristlecone_base::tls::{ClientAuth, TlsOptions, TlsVersion};
 use bristlecone_base::traces::{Protocol, TraceOptions};
 use bristlecone_config as config;
 use bristlecone_objects::Keys;
 use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::time::{Units, parse_duration};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 pub use self::alternatives::ALTERNATIVES;
 use super::archival_flags::{ArchivalFlags, ArchivePart};
@@ -44,12 +45,25 @@ const LOG_LEVEL_DEFAULT: &str = "info";
 const STORE_BYTES_UNLIMITED: usize = 256 << 20;
 
 /// Node settings. Each flag has a TOML key of the same name and an environment variable prefixed with `BRISTLECONE_`.
-#[derive(Debug, Default, Clone, clap::Args, Deserialize)]
+#[derive(Debug, Default, Clone, clap::Args, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Settings {
     /// Directory for the node's data. Required.
     #[arg(long, env = "BRISTLECONE_DATA_DIR", value_name = "DIR")]
     pub(super) data_dir: Option<PathBuf>,
+    /// Use the defaults of the container image, and read the variables of Temporal's auto-setup image. The node then
+    /// listens on all addresses, serves the console, keeps its data in /var/lib/bristlecone, and creates a cluster
+    /// unless --join is set. Unless --insecure is set, --secrets-dir is `secrets` in the data directory [default:
+    /// false].
+    #[arg(
+        long,
+        env = "BRISTLECONE_CONTAINER",
+        num_args = 0..=1,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        require_equals = true
+    )]
+    pub(super) container: Option<bool>,
     /// Name of the node, which must be unique in the cluster [default: "n" followed by the node id].
     #[arg(long, env = "BRISTLECONE_NODE_NAME", value_name = "NAME")]
     pub(super) node_name: Option<String>,
@@ -59,7 +73,8 @@ pub struct Settings {
     /// Listen address for traffic between nodes [default: the --listen address with the next port].
     #[arg(long, env = "BRISTLECONE_INTERNAL_LISTEN", value_name = "HOST:PORT")]
     pub(super) internal_listen: Option<String>,
-    /// API address to advertise to clients and other nodes [default: the --listen address].
+    /// API address to advertise to clients and other nodes [default: the --listen address or, if that is a wildcard,
+    /// its port on this machine's host name].
     #[arg(long, env = "BRISTLECONE_ADVERTISE", value_name = "HOST:PORT")]
     pub(super) advertise: Option<String>,
     /// Internal address to advertise to other nodes [default: the --internal-listen address or, if that is a wildcard,
@@ -197,6 +212,25 @@ pub struct Settings {
     #[arg(skip)]
     #[serde(skip)]
     otel_variables: OtelVariables,
+    /// Turn on TLS, authorization and TLS between nodes, with the CA, admin key and join token in this directory. The
+    /// node creates those that are missing, and issues its own certificate. Settings that name other files take
+    /// precedence.
+    #[arg(long, env = "BRISTLECONE_SECRETS_DIR", value_name = "DIR")]
+    pub(super) secrets_dir: Option<PathBuf>,
+    /// The secrets of an existing cluster, from `cluster invite`. The node stores them in --secrets-dir, instead of
+    /// creating its own.
+    #[arg(
+        long,
+        env = "BRISTLECONE_SHARED_SECRETS",
+        hide_env_values = true,
+        value_name = "TEXT"
+    )]
+    #[serde(skip_serializing)]
+    pub(super) shared_secrets: Option<Token>,
+    /// Further names and IP addresses for the certificate of --secrets-dir, such as a load balancer's. It always has
+    /// the host name, the --advertise host and the loopback addresses.
+    #[arg(long, env = "BRISTLECONE_TLS_HOSTS", value_delimiter = ',', value_name = "HOST,...")]
+    pub(super) tls_hosts: Option<Vec<String>>,
     /// TOML file with the JWT issuers to trust and the roles of client certificates. Turns authorization on, and is
     /// reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_AUTH_CONFIG", value_name = "FILE")]
@@ -268,6 +302,7 @@ pub struct Settings {
         allow_hyphen_values = true,
         value_name = "TOKEN"
     )]
+    #[serde(skip_serializing)]
     pub(super) join_token: Option<Token>,
     /// File with the join token. Reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_JOIN_TOKEN_FILE", value_name = "FILE")]
@@ -350,7 +385,7 @@ pub struct Settings {
 }
 
 /// The format of log lines.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// Human-readable text.
@@ -369,13 +404,14 @@ impl Settings {
     pub fn from_file(path: &Path) -> anyhow::Result<Self> {
         let text = read_file(path).with_context(|| format!("cannot read {}", path.display()))?;
         let parsed = toml::from_str(&text).map_err(|mut error: toml::de::Error| {
-            // The parser's message quotes the offending line, so omit the quotation if that line may contain a token.
+            // The parser's message quotes the offending line, so omit the quotation if that line may contain a secret.
             let offset = error
                 .span()
                 .map_or(0, |span| span.start)
                 .min(text.len().saturating_sub(1));
             let number = text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
-            if text.lines().nth(number).is_none_or(|line| line.contains("token")) {
+            let may_be_secret = |line: &str| line.contains("token") || line.contains("secret");
+            if text.lines().nth(number).is_none_or(may_be_secret) {
                 error.set_input(None);
             }
             error
@@ -396,7 +432,7 @@ impl Settings {
             data_dir node_name listen internal_listen advertise internal_advertise bootstrap bootstrap_expect
             test_shards replication_factor join replace_after locality namespaces http_port no_http ui_port ui_ip
             ui_public_path ui_codec_endpoint ui_codec_auth headless metrics_port otlp_endpoint otlp_protocol
-            otlp_sample_ratio standby_of
+            otlp_sample_ratio standby_of container secrets_dir shared_secrets tls_hosts
             otlp_spans_per_second otlp_service_name otlp_headers_file otlp_ca otlp_cert otlp_key auth_config
             admin_key_file backup_key_file archival_uri archival_allow archival_default archival_key_file memory_limit
             shutdown_delay feature_level_max join_token join_token_file peer_cert peer_key peer_ca peer_name log_level
@@ -480,7 +516,7 @@ impl Settings {
     /// A setting is missing or invalid, or conflicts with another one.
     pub fn into_config(self) -> anyhow::Result<NodeConfig> {
         ensure!(self.has_data_dir(), "--data-dir is required");
-        let config = self.resolve()?;
+        let config = self.with_secret_files()?.resolve()?;
         config.check_exposure()?;
         Ok(config)
     }
@@ -517,8 +553,13 @@ impl Settings {
             .flatten()
             .map(namespace)
             .collect::<anyhow::Result<Vec<_>>>()?;
+        let advertise = self.advertise.or_else(|| {
+            let host = host_name()?;
+            let port = listen.port();
+            (listen.ip().is_unspecified() && port != 0).then(|| format!("{host}:{port}"))
+        });
         let internal_advertise = self.internal_advertise.or_else(|| {
-            let host = host_of(self.advertise.as_deref()?)?;
+            let host = host_of(advertise.as_deref()?)?;
             let port = internal_listen.port();
             (internal_listen.ip().is_unspecified() && port != 0).then(|| format!("{host}:{port}"))
         });
@@ -537,7 +578,7 @@ impl Settings {
             archival: archival.into_options(self.data_dir.as_deref())?,
             data_dir: self.data_dir,
             node_name: self.node_name.unwrap_or_default(),
-            advertise: advertised_address("--advertise", self.advertise, listen)?,
+            advertise: advertised_address("--advertise", advertise, listen)?,
             internal_advertise: advertised_address("--internal-advertise", internal_advertise, internal_listen)?,
             listen,
             http_listen,

@@ -1,0 +1,256 @@
+//! Creates the files of `start --secrets-dir`, and packs them for a new node.
+//!
+//! # Contract
+//! The CA, the admin key and the join token are created once, and are never replaced. Nodes may share the directory
+//! and start at the same time. A complete directory may be read-only. The node's own certificate is issued again at
+//! every start, so it follows changes of the node's names.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use anyhow::{Context, bail, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bristlecone_base::config_file::read_file;
+use bristlecone_node::server::secrets_dir::{ADMIN_KEY_FILE, JOIN_TOKEN_FILE, SecretsPlan};
+use bristlecone_storage::vfs::{RealVfs, Vfs};
+
+use super::SERVER_CA;
+use super::authority::Authority;
+use super::init::random_secret;
+use super::write::{NewFile, replace_generated, write_all};
+
+/// The CA's certificate, which every client needs.
+pub(crate) const CA_FILE: &str = "ca.crt";
+const CA_KEY_FILE: &str = "ca.key";
+/// The files that all nodes of a cluster have in common. The CA's certificate is written after its key.
+const SHARED_FILES: [&str; 4] = [CA_KEY_FILE, CA_FILE, ADMIN_KEY_FILE, JOIN_TOKEN_FILE];
+/// Apple's systems reject a server certificate that lasts for more than 825 days.
+const CERTIFICATE_TTL_SECONDS: u64 = 820 * 86_400;
+
+/// The contents of [`SHARED_FILES`], by name.
+type Secrets = BTreeMap<String, String>;
+
+/// Creates the missing files, and issues the node's certificate for `hosts`.
+///
+/// # Errors
+/// A file cannot be read or written, or `--shared-secrets` is invalid or belongs to another CA.
+pub(crate) fn prepare(plan: &SecretsPlan, hosts: &[String]) -> anyhow::Result<()> {
+    let dir = &plan.dir;
+    let shared = plan.shared.as_deref().map(unpack).transpose()?;
+    let created = create_missing(dir, shared.as_ref())?;
+    if let Some(certificate) = &plan.certificate {
+        issue(dir, certificate, hosts)?;
+    }
+
+    if !created.is_empty() && shared.is_none() {
+        tracing::warn!(
+            "created {} in {}; keep a copy of that directory, because backups do not include it",
+            created.join(", "),
+            dir.display()
+        );
+    }
+    if plan.certificate.is_some() {
+        tracing::info!(
+            ca = %dir.join(CA_FILE).display(),
+            hosts = hosts.join(","),
+            "clients must connect with TLS, and trust this CA; --tls-hosts adds names to the certificate"
+        );
+    }
+    tracing::info!(
+        admin_key = %dir.join(ADMIN_KEY_FILE).display(),
+        "clients need an API key: use the admin key, or `bristlecone auth create-key`"
+    );
+    Ok(())
+}
+
+/// Returns the value of `--shared-secrets` that gives a new node the secrets in `dir`.
+///
+/// # Errors
+/// A file cannot be read.
+pub(crate) fn pack(dir: &Path) -> anyhow::Result<String> {
+    let mut secrets = Secrets::new();
+    for name in SHARED_FILES {
+        secrets.insert(name.to_string(), read(&dir.join(name))?);
+    }
+    Ok(URL_SAFE_NO_PAD.encode(serde_json::to_vec(&secrets)?))
+}
+
+fn unpack(text: &str) -> anyhow::Result<Secrets> {
+    // The decoders' errors are dropped, because they may quote a secret.
+    let json = URL_SAFE_NO_PAD.decode(text.trim()).ok();
+    match json.and_then(|json| serde_json::from_slice::<Secrets>(&json).ok()) {
+        Some(secrets) if SHARED_FILES.iter().all(|name| secrets.contains_key(*name)) => Ok(secrets),
+        Some(_) | None => bail!("--shared-secrets is invalid; copy the whole line from `bristlecone cluster invite`"),
+    }
+}
+
+/// Returns the names of the files that it has created.
+fn create_missing(dir: &Path, shared: Option<&Secrets>) -> anyhow::Result<Vec<&'static str>> {
+    RealVfs
+        .create_dir_all(dir)
+        .with_context(|| format!("cannot create {}", dir.display()))?;
+    // Locking the directory itself needs no permission to write.
+    let lock = File::open(dir).with_context(|| format!("cannot open {}", dir.display()))?;
+    match lock.lock() {
+        Ok(()) => {}
+        // NFS locks only what is open for writing. Nodes must then not create their secrets at the same moment.
+        Err(error) => tracing::debug!(%error, "cannot lock the secrets directory"),
+    }
+
+    let mut missing = Vec::new();
+    for name in SHARED_FILES {
+        let path = dir.join(name);
+        match path.symlink_metadata() {
+            Ok(_) => {}
+            Err(error) if error.kind() == ErrorKind::NotFound => missing.push(name),
+            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
+        }
+    }
+
+    if missing.contains(&CA_FILE) {
+        // A key without a certificate is left from an interrupted start. No client can have trusted it.
+        if !missing.contains(&CA_KEY_FILE) {
+            ensure!(
+                missing.contains(&ADMIN_KEY_FILE),
+                "{} is missing; put it back, or delete {CA_KEY_FILE} too, and give all clients the new CA",
+                dir.join(CA_FILE).display()
+            );
+            missing.insert(0, CA_KEY_FILE);
+        }
+    } else {
+        check_ca(dir, &missing, shared)?;
+    }
+    if missing.is_empty() {
+        return Ok(missing);
+    }
+
+    let secrets = match shared {
+        Some(secrets) => secrets.clone(),
+        None => generate()?,
+    };
+    let mut files = Vec::new();
+    for name in &missing {
+        let text = secrets
+            .get(*name)
+            .with_context(|| format!("the secrets have no {name}"))?;
+        files.push(match *name {
+            CA_FILE => NewFile::public(dir.join(name), text),
+            _ => NewFile::secret(dir.join(name), text),
+        });
+    }
+    write_all(&files, true)?;
+    Ok(missing)
+}
+
+/// Checks that the CA in `dir` is the one in `shared`, and that its key exists or can be taken from there.
+fn check_ca(dir: &Path, missing: &[&str], shared: Option<&Secrets>) -> anyhow::Result<()> {
+    let Some(shared) = shared else {
+        ensure!(
+            !missing.contains(&CA_KEY_FILE),
+            "{} is missing, so the node cannot issue its certificate; put it back, or use --tls-dir instead of \
+             --secrets-dir",
+            dir.join(CA_KEY_FILE).display()
+        );
+        return Ok(());
+    };
+    ensure!(
+        shared.get(CA_FILE) == Some(&read(&dir.join(CA_FILE))?),
+        "{} has another CA than --shared-secrets, so this node may have created a cluster of its own. To join, move \
+         that directory and the data directory away. If you have replaced the CA, remove --shared-secrets",
+        dir.display()
+    );
+    Ok(())
+}
+
+fn generate() -> anyhow::Result<Secrets> {
+    let (_, ca) = Authority::create("Bristlecone CA")?;
+    let texts = [
+        (CA_KEY_FILE, ca.key),
+        (CA_FILE, ca.cert),
+        (ADMIN_KEY_FILE, random_secret()),
+        (JOIN_TOKEN_FILE, random_secret()),
+    ];
+    Ok(texts.map(|(name, text)| (name.to_string(), text)).into())
+}
+
+fn issue(dir: &Path, path: &Path, hosts: &[String]) -> anyhow::Result<()> {
+    let issued = Authority::load(dir, SERVER_CA)?.server(hosts, CERTIFICATE_TTL_SECONDS)?;
+    match replace_generated(path, &format!("{}{}", issued.cert, issued.key)) {
+        // A node must be able to restart on a full disk.
+        Err(error) if path.exists() => {
+            tracing::warn!("keeping the old certificate: {error:#}");
+            Ok(())
+        }
+        written => written,
+    }
+}
+
+fn read(path: &Path) -> anyhow::Result<String> {
+    read_file(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    fn start(dir: &Path, shared: Option<&str>) -> anyhow::Result<String> {
+        let data_dir = tempfile::tempdir()?;
+        let plan = SecretsPlan {
+            dir: dir.to_path_buf(),
+            shared: shared.map(str::to_string),
+            certificate: Some(data_dir.path().join("server.pem")),
+            hosts: Vec::new(),
+        };
+        prepare(&plan, &["n1".to_string()])?;
+        pack(dir)
+    }
+
+    #[test]
+    fn nodes_that_start_together_in_one_directory_get_the_same_secrets() {
+        let dir = tempfile::tempdir().unwrap();
+        let seen: Vec<String> = std::thread::scope(|scope| {
+            let nodes = [(); 4].map(|()| scope.spawn(|| start(dir.path(), None).unwrap()));
+            nodes.map(|node| node.join().unwrap()).into()
+        });
+        assert!(seen.iter().all(|secrets| *secrets == seen[0]));
+    }
+
+    #[test]
+    fn shared_secrets_fill_an_empty_directory_and_replace_nothing() {
+        let [first, second, other] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let shared = start(first.path(), None).unwrap();
+        assert_eq!(start(second.path(), Some(&shared)).unwrap(), shared);
+
+        fs::write(second.path().join(ADMIN_KEY_FILE), "rotated").unwrap();
+        start(second.path(), Some(&shared)).unwrap();
+        assert_eq!(read(&second.path().join(ADMIN_KEY_FILE)).unwrap(), "rotated");
+
+        let own = start(other.path(), None).unwrap();
+        let error = start(other.path(), Some(&shared)).unwrap_err();
+        assert!(error.to_string().contains("has another CA"), "{error}");
+        assert_eq!(pack(other.path()).unwrap(), own);
+
+        let error = start(second.path(), Some(&shared[..100])).unwrap_err();
+        assert!(error.to_string().contains("copy the whole line"), "{error}");
+    }
+
+    #[test]
+    fn half_of_a_ca_is_replaced_only_after_an_interrupted_first_start() {
+        for name in [CA_FILE, CA_KEY_FILE] {
+            let dir = tempfile::tempdir().unwrap();
+            start(dir.path(), None).unwrap();
+            fs::remove_file(dir.path().join(name)).unwrap();
+            let error = start(dir.path(), None).unwrap_err();
+            assert!(error.to_string().contains(&format!("{name} is missing")), "{error}");
+        }
+
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(CA_KEY_FILE), "the first file of the first start").unwrap();
+        start(dir.path(), None).unwrap();
+    }
+}
