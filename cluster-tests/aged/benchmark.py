@@ -115,15 +115,16 @@ class Benchmark:
         print(f"the store has {len(self.cluster.shards())} shards")
 
     def join(self):
-        """Adds two nodes, one after the other. Their copies of the store go into the same directory."""
-        for n in (2, 3):
-            cpu, sent = self.cluster.cpu_seconds(), self.cluster.metric("raft_snapshot_sent_bytes")
-            with self._measured(f"the join of node {n}"):
+        """Adds two nodes, since one alone gets no replicas. Their copies of the store go into the same directory."""
+        cpu, sent = self.cluster.cpu_seconds(), self.cluster.metric("raft_snapshot_sent_bytes")
+        with self._measured("the join of two nodes"):
+            for n in (2, 3):
                 self.cluster.join(n)
-                wait(lambda n=n: all(n in group["voters"] + group["learners"] for group in self._groups()), "the join")
-                wait(self._is_settled, "a healthy cluster")
-            cpu, sent = self.cluster.cpu_seconds() - cpu, self.cluster.metric("raft_snapshot_sent_bytes") - sent
-            print(f"node 1 sent {sent / GB:.2f} GB, for {cpu / max(sent, 1) * GB:.0f} CPU-s per GB")
+                wait(lambda n=n: any(n in group["voters"] + group["learners"] for group in self._groups()), "the join")
+            wait(lambda: all(len(group["voters"]) == 3 for group in self._groups()), "three voters")
+            wait(self._is_settled, "a healthy cluster")
+        cpu, sent = self.cluster.cpu_seconds() - cpu, self.cluster.metric("raft_snapshot_sent_bytes") - sent
+        print(f"node 1 sent {sent / GB:.2f} GB, for {cpu / max(sent, 1) * GB:.0f} CPU-s per GB")
 
     def absence(self):
         """Stops node 3 while the workflows of its absence run, as fast as they can. Needs the step `join` before."""

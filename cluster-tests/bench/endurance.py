@@ -62,8 +62,12 @@ def aged_copy(store, runs, memory, disk):
     if len(original.ports) < len(NODES):
         print("copying the store to three nodes")
         with original:
-            for n in NODES[len(original.ports) :]:
+            # The second node gets no replicas until the third has joined.
+            new = NODES[len(original.ports) :]
+            for n in new:
                 original.join(n)
+                wait(lambda n=n: len(original.status()["nodes"]) >= n, f"the membership of node {n}")
+            for n in new:
                 wait(lambda n=n: has_joined(original, n), f"the join of node {n}")
 
     with tempfile.TemporaryDirectory(prefix="aged-") as directory:

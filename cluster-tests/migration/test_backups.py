@@ -41,7 +41,7 @@ def start_node():
             places = f"--from=file://{original.directory}/backups", f"--data-dir={node.data_dir(1)}"
             subprocess.run([PROGRAM, "backup", "restore", *places, *flags], check=True, timeout=TIMEOUT)
         node.start(1)
-        eventually(lambda: node.cli("cluster", "health", "--allow-too-few-nodes"), "the node")
+        eventually(lambda: node.cli("cluster", "health"), "the node")
         return node
 
     yield start

@@ -138,7 +138,7 @@ def test_a_retention_that_the_api_shortens_is_visible_and_can_be_undone(node):
     assert [node.count(namespace) for namespace in changes] == [1] * len(changes)
     eventually(lambda: all(f'retention_grace_seconds{{namespace="{it}"}}' in metrics() for it in changes), "the gauge")
     for namespace in changes:
-        assert namespace in node.cli("cluster", "health", "--allow-too-few-nodes")
+        assert namespace in node.cli("cluster", "health")
         assert "permanently: 1" in node.cli("retention", "confirm", "-n", namespace, succeeds=False)
         assert node.json("retention", "undo", "-n", namespace)["pending"] is None
         assert node.rpc("DescribeNamespace", namespace=namespace) == before[namespace]
@@ -277,7 +277,7 @@ def test_a_restored_cluster_asks_about_expired_runs_and_continues_the_backups(no
         restored.cli("retention", "unset", "terminated")
         # Without the key, the backups would no longer be encrypted.
         assert restored.json(*take_over, "--without-bucket")["backups_continue_to"] is None
-        health = restored.cli("cluster", "health", "--allow-too-few-nodes", succeeds=False)
+        health = restored.cli("cluster", "health", succeeds=False)
         assert "backup not continued" in health and "takeover unfinished" in health
         restored.kill(1)
         assert "does not match" in restored.restore(uri, "--if-empty", "--cluster-id=other", succeeds=False)

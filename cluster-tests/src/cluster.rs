@@ -370,7 +370,10 @@ impl Cluster {
                 .cluster
                 .as_ref()
                 .map_or(3, |cluster| cluster.replication_factor as usize);
-            let wanted = factor.min(running.len());
+            // A second node gets no replicas until a third joins, unless the replication factor is 2.
+            let has_single_copies = status.shards.iter().all(|shard| shard.replicas.len() == 1);
+            let waits_for_third = has_single_copies && running.len() == 2 && factor != 2;
+            let wanted = if waits_for_third { 1 } else { factor.min(running.len()) };
             let placement = status.cluster.as_ref().and_then(|cluster| cluster.placement.as_ref());
             let region = placement
                 .map(|placement| &placement.preferred_region)
@@ -419,7 +422,7 @@ impl Cluster {
             let range = |values: &[u32]| values.iter().max().unwrap_or(&0) - values.iter().min().unwrap_or(&0);
             let is_balanced = range(&leads) <= 1 || range(&slots) < widest * 3 / 2;
             ensure!(
-                is_balanced,
+                is_balanced || has_single_copies,
                 "leaders are unbalanced: {leads:?} shards with {slots:?} slots"
             );
             let (_, meta) =
@@ -562,8 +565,8 @@ impl Cluster {
         if let Some(client) = TlsClient::of(&self.address(number)) {
             command.envs(client.environment());
         }
-        // A test that chose fewer nodes than the default replication factor does not consider that a problem.
-        if self.numbers().len() < 3 {
+        // A test that chose two nodes, or has retired some, does not consider their number a problem.
+        if self.nodes.len() > 1 && self.numbers().len() < 3 {
             command.env("BRISTLECONE_ALLOW_TOO_FEW_NODES", "true");
         }
         command

@@ -91,7 +91,7 @@ pub struct NodeConfig {
     pub memory: Plan,
     /// How long a stopping node reports unready before it drains. `None` uses the dynamic configuration's value.
     pub shutdown_delay: Option<Duration>,
-    /// Whether this is a development server, which is not reported as under-replicated while it is the only member.
+    /// Whether this is a development server, which needs no backups and splits no shard while it is the only member.
     pub is_development: bool,
     /// Serves the SDKs' time-skipping test service. Only for an in-memory node with a single shard.
     pub test_service: Option<TestService>,

@@ -239,7 +239,7 @@ async fn inconsistent_command_lines_form_no_cluster() {
 async fn bootstrap_flag_does_not_serve_a_second_cluster() {
     let mut cluster = without_roles("second", 2);
     let [a, b] = [1, 2].map(|number| cluster.node(number).location.internal.clone());
-    let asking = format!("--bootstrap --join={b}");
+    let asking = format!("--bootstrap --replication-factor=2 --join={b}");
     let port = restart(&mut cluster, 1, &asking);
     wait_unready(port, &[&b, "Connection refused"]).await;
     let second = restart(&mut cluster, 2, &format!("--join={a}"));

@@ -36,6 +36,7 @@ async fn nodes_connect_despite_dns_failures() {
         names
     });
     let seeds = vec![with_host("n1.test", &cluster.node(1).location.internal)];
+    cluster.node(1).flags.push("--replication-factor=2".into());
     cluster.node(2).set_start_mode(StartMode::Join { seeds });
     cluster.start_all();
     cluster.wait_healthy().await;
@@ -94,4 +95,20 @@ async fn nodes_connect_despite_dns_failures() {
         cluster.node(1).stop().await.success(),
         "a lookup that hangs does not keep the process alive"
     );
+}
+
+#[tier(ci, idle)]
+async fn a_single_node_does_not_wait_for_its_advertised_name() {
+    let mut cluster = Cluster::unstarted("unknown-name", 1);
+    let node = cluster.node(1);
+    let address = with_host("failing.test", &node.location.internal);
+    node.flags.push(format!("--internal-advertise={address}"));
+    let names = FakeDns::install(node);
+    names.set(&[("failing.test", Duration::ZERO, None)]);
+    cluster.start_all();
+    cluster.wait_healthy().await;
+
+    let log = cluster.node(1).log();
+    assert!(log.contains("the advertised name does not resolve here"), "{log}");
+    assert!(!log.contains("cannot reach its own advertised address"), "{log}");
 }

@@ -302,7 +302,7 @@ async fn service_links_and_empty_variables_count_as_unset() {
     wait_metric(port, "memory_budget_limit_bytes", |bytes| bytes > 0.0).await;
     cluster.wait_healthy().await;
     let address = cluster.address(1);
-    let status = ["cluster", "status", "--allow-too-few-nodes", "--address", &address];
+    let status = ["cluster", "status", "--address", &address];
     for words in [
         &status[..],
         &["config", "validate", "--config", &file.to_string_lossy()],

@@ -20,30 +20,45 @@ use super::{assert_error, stdout, wait_cli_done};
 const CALL_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 #[tier(ci, idle)]
-async fn under_replication_is_reported_until_the_factor_is_met() {
+async fn one_node_grows_to_three_safely_and_a_lost_node_is_reported() {
     let (mut cluster, port) = unstarted_with_metrics("under-replicated");
     cluster.node(1).start().expect("spawn the server");
-    let alone = ["under-replicated: the cluster has 1 of the 3 nodes that it needs; add nodes"];
-    let health = wait_for(&cluster, &["health"], 2, |health| {
-        health["problems"] == Value::from(alone)
+    let health = wait_for(&cluster, &["health"], 0, |health| summary(health) == (false, false, 0)).await;
+    let note = health["redundancy_note"].as_str().expect("a note");
+    assert!(note.contains("bristlecone cluster invite"), "{note}");
+    wait_for_problem(port, "too-few-nodes", false).await;
+
+    // A second node changes nothing, so the first one serves and restarts without it.
+    cluster.node(2).start().expect("spawn the server");
+    cluster.wait_healthy().await;
+    wait_for(&cluster, &["health"], 2, |health| {
+        health["problems"].to_string().contains("add a third node")
     })
     .await;
-    assert_eq!(summary(&health), (false, true, 0));
     wait_for(&cluster, &["health", "--allow-too-few-nodes"], 0, |health| {
         health["under_replicated"] == true
     })
     .await;
+    cluster.node(2).kill();
+    let api = Api::new(&[cluster.address(1)]);
+    for id in ["g", "h", "i", "j", "k", "l"] {
+        api.start(id, "W", "q", &(), id).await.expect("one node is enough");
+    }
+    cluster.node(1).kill();
+    cluster.node(1).start().expect("spawn the server");
+    wait_for(&cluster, &["status"], 2, |status| has_voters(status, 1)).await;
+    api.start("m", "W", "q", &(), "m").await.expect("one node is enough");
 
     for number in [2, 3] {
         cluster.node(number).start().expect("spawn the server");
     }
+    wait_for(&cluster, &["status"], 0, |status| has_voters(status, 3)).await;
     wait_for(&cluster, &["health"], 0, |health| summary(health) == (false, false, 1)).await;
     wait_for_metrics(port, &[("cluster_failures_tolerated", 1.0)]).await;
     wait_for_problem(port, "too-few-nodes", false).await;
 
     // One failure uses up the tolerance, but the cluster keeps serving.
     cluster.node(3).kill();
-    let api = Api::new(&[cluster.address(1)]);
     for id in ["a", "b", "c", "d", "e", "f"] {
         api.start(id, "W", "q", &(), id).await.expect("two of three are enough");
     }
@@ -204,6 +219,14 @@ fn summary(report: &Value) -> (bool, bool, u64) {
         flag("under_replicated"),
         report["failures_tolerated"].as_u64().expect("a number"),
     )
+}
+
+/// Returns whether every group in the output of `cluster status` has a leader and `count` voters.
+fn has_voters(status: &Value, count: usize) -> bool {
+    let groups = status["groups"].as_array().expect("an array");
+    let is_as_expected =
+        |group: &Value| !group["leader"].is_null() && group["voters"].as_array().map(Vec::len) == Some(count);
+    groups.iter().all(is_as_expected)
 }
 
 async fn wait_for_metrics(port: u16, expected: &[(impl AsRef<str>, f64)]) {

@@ -26,7 +26,7 @@ pub(crate) struct Args {
     /// 5 seconds and a year.
     #[arg(long, value_parser = crate::duration::seconds, value_name = "DURATION")]
     rebuild_after: Option<u64>,
-    /// Allow a replication factor of 1, which removes all redundancy.
+    /// Allow a replication factor of 1 although it deletes replicas, which removes all redundancy.
     #[arg(long, requires = "replication_factor")]
     force: bool,
     #[command(flatten)]

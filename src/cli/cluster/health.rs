@@ -34,6 +34,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
                 "under_replicated": view.under_replicated,
                 "failures_tolerated": view.failures_tolerated,
                 "survives": view.survives,
+                "redundancy_note": view.redundancy_note,
                 "held": view.held,
                 "quarantined_workflows": view.quarantined_workflows,
                 "backup_warnings": view.backup_warnings,
@@ -75,6 +76,7 @@ pub(super) fn notes(view: &ClusterView) -> Vec<String> {
     if !view.quorum_lost {
         notes.push(format!("further node failures tolerated: {}", view.failures_tolerated));
         notes.push(format!("survives: {}", view.survives));
+        notes.extend(view.redundancy_note.iter().map(|note| format!("note: {note}")));
     }
     for finding in view.findings.iter().filter(|finding| !finding.makes_unhealthy) {
         notes.push(format!("{}: {}", severity_name(finding.severity()), finding.summary));

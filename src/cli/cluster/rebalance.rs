@@ -107,6 +107,9 @@ fn print_plan(output: Output, plan: &PlanRebalanceResponse, view: &ClusterView) 
     } else if !plan.obstacle.is_empty() {
         print_line(format_args!("waiting: {}", plan.obstacle));
     }
+    if view.replication_factor == 1 && view.current_members().count() > 1 {
+        print_line("each shard has one copy, which does not move for balance; move one with `bristlecone shard move`");
+    }
     if is_frozen {
         print_line("run `bristlecone cluster rebalance --unfreeze` to resume balancing");
     }

@@ -25,6 +25,9 @@ const ROUND_TRIP_WARNING_US: u64 = 100_000;
 pub(super) fn report(evidence: &Evidence, criteria: Criteria) -> Report {
     let view = ClusterView::judged(&evidence.status, criteria);
     let mut checks = problems("cluster", &view.findings);
+    if let Some(note) = &view.redundancy_note {
+        checks.push(Check::skipped("redundancy", note));
+    }
     checks.push(cli_version(&view));
     match &evidence.diagnosis {
         Ok(diagnosis) => {

@@ -300,8 +300,18 @@ fn too_few_nodes(view: &ClusterView, criteria: Criteria) -> Option<Finding> {
     if criteria.allow_too_few_nodes || !view.groups.iter().any(needs_nodes) {
         return None;
     }
-    let summary = format!("under-replicated: the cluster has {nodes} of the {factor} nodes that it needs; add nodes");
+    let advice = if view.shards().all(|shard| waits_for_third_node(view, shard)) {
+        "add a third node, because a second one gets no replicas until then"
+    } else {
+        "add nodes"
+    };
+    let summary = format!("under-replicated: the cluster has {nodes} of the {factor} nodes that it needs; {advice}");
     Some(kinds::TOO_FEW_NODES.found(summary))
+}
+
+/// Returns whether placement leaves a group with its single voter, because two voters would be less available.
+fn waits_for_third_node(view: &ClusterView, group: &GroupView) -> bool {
+    group.voters.len() == 1 && staying_nodes(view) == 2 && view.replication_factor > 2
 }
 
 /// Returns the number of members that are not leaving.
@@ -408,6 +418,9 @@ fn too_few_voters(
     let wanted = voters_wanted(group.id, factor);
     let voters: BTreeSet<u64> = group.live_voters.iter().chain(&group.missing_voters).copied().collect();
     if !group.under_replicated || voters.len() >= wanted.min(voters_wanted(group.id, nodes)) {
+        return None;
+    }
+    if waits_for_third_node(view, group) {
         return None;
     }
 

@@ -60,6 +60,36 @@ pub fn severity_name(severity: Severity) -> &'static str {
     }
 }
 
+/// Returns the remedy for a cluster of one node, if the usual remedy of the kind `name` relies on other nodes.
+pub(super) fn single_node_remedy(name: &str) -> Option<&'static str> {
+    const REPAIR_DISK: &str = "Repair the node's disk or volume, and keep its data directory, which has the only copy. \
+                               If the disk is lost, restore a backup. See docs/operate/disaster-recovery.md.";
+    const READ_LOG: &str = "Read the node's log, and check its disk, CPU and clock. Restart the node if it is stuck.";
+    const FREE_SPACE: &str = "Enlarge the disk, delete other files on it, or shorten the retention of namespaces. \
+                              Failing backups or archival also keep data on it. Two more nodes would not help, because \
+                              each stores a full copy. Never delete files in the data directory.";
+    const KEEP_DATA: &str = "Keep the data directory, which has the only copy. Restore a backup, or save what is \
+                             readable with `bristlecone cluster recover`. See docs/operate/disaster-recovery.md.";
+    const ADD_POWER: &str = "Give the node more CPU time or a faster disk, or reduce its load.";
+    const REPAIR_AUDIT_LOG: &str = "Free space on the audit log's disk, or repair the disk.";
+
+    let remedies = [
+        (&QUORUM_LOST, REPAIR_DISK),
+        (&DISK_HUNG, REPAIR_DISK),
+        (&NO_LEADER, READ_LOG),
+        (&CANNOT_COMMIT, READ_LOG),
+        (&REPLICA_SUSPENDED, KEEP_DATA),
+        (&NODE_SLOW, ADD_POWER),
+        (&DISK_FULL, FREE_SPACE),
+        (&DISK_ALMOST_FULL, FREE_SPACE),
+        (&DISK_LOW, FREE_SPACE),
+        (&DISK_HALF_FULL, FREE_SPACE),
+        (&AUDIT_LOG_FAILING, REPAIR_AUDIT_LOG),
+    ];
+    let (_, remedy) = remedies.into_iter().find(|(kind, _)| kind.name == name)?;
+    Some(remedy)
+}
+
 /// Declares a section of the table. Each row has the fields of a [`Kind`], in their order.
 macro_rules! kinds {
     (
@@ -208,9 +238,10 @@ kinds! {
     REPLICAS;
 
     TOO_FEW_NODES: "too-few-nodes", Error, Unhealthy, None,
-        "The cluster has fewer nodes than its replication factor, so it tolerates fewer failures than it should.",
-        "Start more nodes with --join. If the cluster is meant to be small, lower its replication factor. See \
-         docs/operate/cluster.md.";
+        "The cluster has fewer nodes than its replication factor, so it tolerates fewer failures than it should. A \
+         cluster that has always had one node is not reported.",
+        "Add nodes with `bristlecone cluster invite`. If the cluster is meant to be small, lower its replication \
+         factor, or let a second node that has no replicas leave. See docs/operate/cluster.md.";
 
     UNDER_REPLICATED: "under-replicated", Error, Unhealthy, Some("under-replicated: {} groups have too few replicas"),
         "A shard has fewer voters than the replication factor, and for 10 seconds placement has found no node that \
@@ -300,8 +331,8 @@ kinds! {
          replicas are rebuilt there after the rebuild delay. Otherwise, add a node. See docs/operate/scaling.md.";
 
     DISK_FULL: "disk-full", Error, Unhealthy, None,
-        "A node's disk has no room for new work, so the node has given up leadership. Replicas hold the same data, so \
-         the other nodes may be close behind.",
+        "A node's disk has no room for new work, so the node gives up leadership if another can lead. Replicas hold \
+         the same data, so the other nodes may be close behind.",
         "Enlarge the node's disk, free space or inodes on it, or join nodes, to which its replicas then move. If all \
          disks are full, join at least two. Never delete files in the data directory. The node recovers by itself.";
 

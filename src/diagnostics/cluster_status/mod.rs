@@ -18,6 +18,7 @@ mod moves;
 mod node_health;
 #[cfg(test)]
 mod runbook;
+mod single_node;
 mod splits;
 mod standby;
 mod summary;

@@ -65,8 +65,12 @@ fn entry(kind: &Kind) -> String {
         (Severity::Critical, Verdict::Unhealthy) => "Critical, unhealthy",
         (Severity::Critical, Verdict::Healthy) | (Severity::Unspecified, _) => panic!("{} is invalid", kind.name),
     };
-    format!(
+    let mut text = format!(
         "\n### {}\n\n**{class}.** {}\n\n**Remedy.** {}\n",
         kind.name, kind.meaning, kind.remedy
-    )
+    );
+    if let Some(remedy) = kinds::single_node_remedy(kind.name) {
+        text += &format!("\n**On a single node.** {remedy}\n");
+    }
+    text
 }

@@ -1,6 +1,7 @@
 //! Tests of the view and the problems, on made-up reports.
 
 mod planned_work;
+mod single_node;
 
 use bristlecone_proto::admin::BackupWarning;
 use bristlecone_proto::admin::backup_warning::Kind as BackupKind;

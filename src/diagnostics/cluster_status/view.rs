@@ -21,7 +21,7 @@ use bristlecone_runtime::planted;
 use serde::{Serialize, Serializer};
 use serde_json::json;
 
-use super::{Criteria, NodeHealth, checks, finding, kinds, splits, survival, warnings};
+use super::{Criteria, NodeHealth, checks, finding, kinds, single_node, splits, survival, warnings};
 
 /// The cluster status. This is the JSON output of `cluster status`.
 #[derive(Debug, Serialize)]
@@ -43,12 +43,15 @@ pub struct ClusterView {
     pub findings: Vec<Problem>,
     /// Some group cannot elect a leader or commit.
     pub quorum_lost: bool,
-    /// Some group has fewer live voters than the replication factor.
+    /// Some group has fewer live voters than the replication factor. A cluster that has always had one node does not
+    /// count.
     pub under_replicated: bool,
     /// How many more nodes may fail, whichever they are, before a group loses its quorum. 0 if one has lost it.
     pub failures_tolerated: usize,
     /// The largest failures that every group survives now, such as `any one zone` or `no failure`.
     pub survives: String,
+    /// How to get redundancy, if the cluster has none by design: it is a single node, or its replication factor is 1.
+    pub redundancy_note: Option<String>,
     /// An operator has stopped automatic splits and moves.
     pub frozen: bool,
     /// The region in which leaders and brokers should run. Empty if there is no preference.
@@ -257,6 +260,7 @@ impl ClusterView {
             under_replicated: groups.iter().any(|group| group.under_replicated),
             failures_tolerated: groups.iter().map(|group| group.failures_tolerated).min().unwrap_or(0),
             survives: survival::survives(&nodes, &groups),
+            redundancy_note: None,
             frozen: settings.is_frozen,
             preferred_region: settings.preferred_region,
             quarantined_workflows: groups.iter().map(|group| group.quarantined_workflows).sum(),
@@ -282,6 +286,8 @@ impl ClusterView {
         };
         let mut found = checks::faults(&view, status, criteria);
         found.extend(warnings::warnings(&view, status));
+        single_node::adapt_remedies(&view, &mut found);
+        view.redundancy_note = single_node::note(&view, status);
         // A node reports the problems of takeovers among those of its backups, so the kind alone decides.
         let faults = found.iter().filter(|finding| finding.problem.makes_unhealthy);
         view.problems = faults.map(|fault| fault.problem.summary.clone()).collect();
@@ -528,7 +534,8 @@ impl GroupView {
             voters: unreported.map_or(best.voters, |shard| shard.replicas.clone()),
             voter_sets,
             quorum_lost: !redundancy.has_quorum(),
-            under_replicated: redundancy.live.len() < voters_wanted(id, factor) && !is_development_server(status),
+            under_replicated: redundancy.live.len() < voters_wanted(id, factor)
+                && !single_node::has_always_been_alone(status),
             failures_tolerated: reliable.failures_tolerated.unwrap_or(0),
             reliable_voters: reliable.live,
             stalled,

@@ -502,7 +502,8 @@ impl MetaView {
     /// Checks that the other members for which `is_up` holds can keep all replicas without `node_id`.
     ///
     /// # Errors
-    /// `FAILED_PRECONDITION` if they are fewer than the replication factor.
+    /// `FAILED_PRECONDITION` if they are fewer than the replication factor, unless each shard has its only copy on
+    /// another node.
     pub fn check_replication_without(&self, node_id: u64, is_up: impl Fn(u64) -> bool) -> Result<(), Rejection> {
         let others = self
             .members()
@@ -512,7 +513,12 @@ impl MetaView {
             .filter(|other| self.keeps_replicas(*other) && is_up(*other))
             .count();
         let factor = self.cluster.replication_factor;
-        if left >= factor as usize {
+        // A node that joined a single node has no replicas yet, so the cluster loses nothing with it.
+        let is_unused = self.shards().next().is_some()
+            && self
+                .shards()
+                .all(|shard| shard.replicas.len() == 1 && !super::placement::is_assigned(shard, node_id));
+        if left >= factor as usize || is_unused {
             return Ok(());
         }
         Err(reply::failed_precondition(format!(

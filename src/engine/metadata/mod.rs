@@ -58,7 +58,7 @@ pub const DELETED_INFIX: &str = "-deleted-";
 pub const META_VOTERS_MAX: usize = 5;
 
 /// Returns how many of `nodes` members vote in the meta group. Four voters would tolerate no more failures than three.
-/// Two members both vote, so that every change is on two disks.
+/// Two members can both vote, but a group does not grow from one voter to two (`placement/growth.rs`).
 pub fn meta_voter_count(nodes: usize) -> usize {
     if nodes >= META_VOTERS_MAX {
         META_VOTERS_MAX

@@ -19,9 +19,11 @@
 //! 4. The preferred leaders (`leaders.rs`).
 //!
 //! Repeated rounds converge, because steps 3 and 4 make only strict improvements. No move fills a disk so far that its
-//! node would stop accepting work (`space.rs`).
+//! node would stop accepting work (`space.rs`). A join never makes a shard's only copy depend on one more node, except
+//! on the way to three voters (`growth.rs`).
 
 mod forecast;
+mod growth;
 mod leaders;
 mod meta_group;
 mod moves;
@@ -48,6 +50,7 @@ use super::view::MetaView;
 use crate::put_row::PutRow;
 
 pub use forecast::forecast;
+pub use growth::waits_for_third_node;
 pub use meta_group::{meta_leader, meta_voters};
 pub use moves::requested_move;
 pub(super) use rebuild::save_silences;

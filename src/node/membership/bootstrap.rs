@@ -158,7 +158,7 @@ pub(crate) async fn discover(
     restored: Option<&RestoredData>,
 ) -> anyhow::Result<Startup> {
     match discovery::run(node, joins, key, restored).await? {
-        Found::Cluster(reply) => join(*reply, restored),
+        Found::Cluster(reply) => join(&node.config.role, *reply, restored),
         Found::Candidates(settings, candidates) => bootstrap(node, settings, candidates, restored),
     }
 }
@@ -194,11 +194,14 @@ fn bootstrap(
 }
 
 /// Builds this node's identity from the response in which a member accepted it.
-fn join(reply: JoinReply, restored: Option<&RestoredData>) -> anyhow::Result<Startup> {
+fn join(role: &Role, reply: JoinReply, restored: Option<&RestoredData>) -> anyhow::Result<Startup> {
     let cluster = reply.cluster.context("the join response has no cluster record")?;
     let me = reply.member.context("the join response has no member record")?;
     restored_start::check_joined_cluster(restored, &cluster, reply.founding.is_some())?;
     tracing::info!(cluster_id = cluster.cluster_id, node = me.node_id, "joining a cluster");
+    if reply.founding.is_none() {
+        log_replication_factor(role, cluster.replication_factor);
+    }
     let identity = new_identity(cluster, &me, reply.founding);
     Ok(Startup {
         identity,
@@ -206,6 +209,26 @@ fn join(reply: JoinReply, restored: Option<&RestoredData>) -> anyhow::Result<Sta
         members: reply.members,
         authority: reply.authority,
     })
+}
+
+/// Tells the operator if joining a cluster with this replication `factor` may not do what they expect.
+fn log_replication_factor(role: &Role, factor: u32) {
+    if let Role::JoinOrBootstrap { replication_factor, .. } = *role
+        && replication_factor != factor
+    {
+        tracing::warn!(
+            ignored = replication_factor,
+            cluster = factor,
+            "--replication-factor is ignored, because it applies only to a new cluster; change this cluster's factor \
+             with `bristlecone cluster configure`"
+        );
+    }
+    if factor == 1 {
+        tracing::warn!(
+            "the cluster keeps one copy of its data, so this node adds no redundancy; once there are three nodes, run \
+             `bristlecone cluster configure --replication-factor 3`"
+        );
+    }
 }
 
 fn new_identity(cluster: Cluster, me: &Member, founding: Option<Founding>) -> NodeIdentity {

@@ -97,9 +97,18 @@ pub(crate) fn may_be_called(node: Newcomer<'_>) -> bool {
         && node.config.internal_listen.port() != 0
 }
 
-/// Waits until this node's advertised address responds, because members cannot call a name that does not resolve yet.
+/// Waits until this node's advertised address responds, because members cannot call it before then. Does not wait for a
+/// name that does not resolve: a single node needs no such name, and [`watch()`] notices calls that begin later.
 async fn wait_until_reachable(node: Newcomer<'_>) {
     let address = &node.me.internal_address;
+    if let Err(error) = node.peers.resolve(address, LISTEN_TIME).await {
+        return tracing::info!(
+            address,
+            %error,
+            "the advertised name does not resolve here; other nodes will need it once they join"
+        );
+    }
+
     let until = Instant::now() + REACHABLE_WAIT;
     let request = Request {
         // 0 selects the receiver's default timeout.

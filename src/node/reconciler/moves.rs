@@ -169,7 +169,10 @@ impl Planner {
         let factor = usize::try_from(view.cluster.replication_factor).unwrap_or(usize::MAX);
         let nodes = self.observed.live.iter().filter(|node| view.keeps_replicas(**node));
         let possible = nodes.count().min(factor);
-        let is_short = self.observed.shards.values().any(|shard| shard.voters.len() < possible);
+        // A single voter waits for a third node on purpose.
+        let waits_for_third = |voters: usize| voters == 1 && possible == 2 && factor > 2;
+        let mut sizes = self.observed.shards.values().map(|shard| shard.voters.len());
+        let is_short = sizes.any(|voters| voters < possible && !waits_for_third(voters));
         is_short && self.moves.is_empty() && self.splits.is_empty()
     }
 

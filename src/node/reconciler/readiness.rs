@@ -7,7 +7,8 @@
 //! After a start, or after losing contact with a quorum, the node is unready until each of its replicas is a voter and
 //! has caught up with its leader. Lag is not checked after that, because under overload such a check would take all
 //! nodes out of the load balancer together. `cluster health` reports lag instead. A replica that is only moving to this
-//! node does not count, because the shard has all of its voters elsewhere, and the move may take hours.
+//! node does not count, because the shard has all of its voters elsewhere, and the move may take hours. The
+//! second node of a cluster is ready without voting, because it gets no replicas until a third node joins.
 //!
 //! Each node sends on the connections that it has dialled, so a link can work in one direction only, as when a name
 //! still resolves to an old address. A ready node has links in both directions with a majority and with its leaders. To
@@ -27,6 +28,7 @@ use std::time::Duration;
 use bristlecone_base::members::Responses;
 use bristlecone_base::node_health::quorum::Redundancy;
 use bristlecone_base::node_health::{ClusterHealth, Link, LinkFault};
+use bristlecone_engine::metadata::placement::waits_for_third_node;
 use bristlecone_engine::metadata::{META_GROUP, MetaView, group_name};
 use bristlecone_proto::node::{NodeFault, StatusReply, peer_status};
 use bristlecone_proto::raft::GroupStatus;
@@ -311,7 +313,7 @@ fn waits_for_every_member(view: &MetaView, health: &ClusterHealth, shard: &Shard
         let is_handing_over = view.state_of(**node) == State::Leaving && !health.member(**node).is_down();
         view.keeps_replicas(**node) || is_handing_over
     });
-    keepers.count() <= factor && voters.count() < factor
+    keepers.count() <= factor && voters.count() < factor && !waits_for_third_node(view, &shard.replicas)
 }
 
 async fn replica_lag(
@@ -355,7 +357,9 @@ async fn replica_lag(
         ));
     }
     // Beyond three, the meta group gains voters only in pairs. So once it has three, this node need not be a voter.
-    let has_room = group_id != META_GROUP || led.voters.len() < 3;
+    // The same holds for a group with one voter, until there is a third node.
+    let has_room =
+        group_id != META_GROUP || (led.voters.len() < 3 && !waits_for_third_node(&ctx.meta.view(), &led.voters));
     (must_vote && has_room && !led.voters.contains(&ctx.me)).then(|| format!("its replica of {name} does not vote yet"))
 }
 

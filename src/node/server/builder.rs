@@ -214,7 +214,7 @@ impl ServerBuilder {
         self.with(|settings| settings.test_shards = Some(count))
     }
 
-    /// Sets the number of replicas per shard of a new cluster. The default is 3; use 1 for a node that stays alone.
+    /// Sets the number of replicas per shard of a new cluster. The default is 3, which also suits a single node.
     pub fn replication_factor(self, replicas: u32) -> Self {
         self.with(|settings| settings.replication_factor = Some(replicas))
     }

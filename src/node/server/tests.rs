@@ -93,7 +93,7 @@ async fn repairs_its_store_and_keeps_its_addresses() {
             .listen("127.0.0.24:0")
             .namespace("shop")
     };
-    let first = node("a").bootstrap().shards(1).start().unwrap();
+    let first = node("a").bootstrap().shards(1).replication_factor(2).start().unwrap();
     let seed = within(first.ready()).await.unwrap();
     let second = node("b").join([&seed.internal_address]).start().unwrap();
     let run = start_workflow(&within(second.ready()).await.unwrap(), &Connector::default(), 1)

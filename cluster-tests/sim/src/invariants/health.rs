@@ -32,7 +32,7 @@ const END_TIME_MAX: Duration = Duration::from_secs(40);
 /// How long a cluster may take to become healthy. It is longer than all snapshots of one node.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(600);
 const REPLICATION_FACTOR: usize = 3;
-/// The error that is true for a cluster with fewer nodes than [`REPLICATION_FACTOR`].
+/// The error that is true for a cluster with several nodes, but fewer than [`REPLICATION_FACTOR`].
 const TOO_FEW_NODES: &str = "too-few-nodes";
 /// The warning that is true for every cluster here.
 const NO_BACKUP: &str = "backup-not-scheduled";
@@ -236,6 +236,10 @@ async fn check_sample(
     is_small: bool,
 ) -> anyhow::Result<()> {
     let was_ready = observer.is_ready();
+    // A single node is healthy, although nothing can replace it.
+    let was_alone = observer
+        .up()
+        .is_some_and(|up| up.internals.meta.view().members().count() == 1);
     let risk_before = group_at_risk(world);
     let problems = ask(world, observer).await;
     let risk_after = group_at_risk(world);
@@ -258,6 +262,7 @@ async fn check_sample(
     }
     if let Some(group) = risk_before
         && risk_after == risk_before
+        && !was_alone
     {
         let is_unhealthy = problems.iter().any(|problem| problem.makes_unhealthy);
         ensure!(
@@ -292,7 +297,7 @@ fn group_at_risk(world: &World) -> Option<u64> {
 }
 
 fn is_due_to_size(world: &World, problem: &Problem) -> bool {
-    problem.kind == TOO_FEW_NODES && world.nodes().len() < REPLICATION_FACTOR
+    problem.kind == TOO_FEW_NODES && (2..REPLICATION_FACTOR).contains(&world.nodes().len())
 }
 
 /// Samples the list until it `holds`.

@@ -167,7 +167,8 @@ fn check_balanced(view: &MetaView, shard: &Shard, held: &BTreeMap<u64, usize>) -
                 voters_beside(source) <= voters_beside(target) + 1,
                 "{shard:?} crowds the zone of node {source}"
             );
-            let is_even = held[source] <= held[target] + weight(view, shard);
+            // A single copy does not move for the sake of balance.
+            let is_even = shard.replicas.len() == 1 || held[source] <= held[target] + weight(view, shard);
             let was_moved_by_hand = shard
                 .pinned_moves
                 .iter()

@@ -364,7 +364,8 @@ impl Admin {
             return Ok(());
         }
         Err(reply::failed_precondition(format!(
-            "node {node_id} is the last active member of the cluster; add another node first"
+            "node {node_id} is the last active member of the cluster; add another node first. A single node needs no \
+             preparation for a restart"
         )))
     }
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use bristlecone_proto::record::member::State;
 
+use super::growth::avoids_two_voters;
 use super::settings::{is_frozen, is_home};
 use super::spread::Domains;
 use crate::metadata::{META_GROUP, MetaView, meta_voter_count, voters_wanted};
@@ -33,6 +34,10 @@ pub fn meta_voters(
             .count()
             .min(candidates.len()),
     );
+    if count == 2 && avoids_two_voters(view, &Vec::from_iter(voters.iter().copied())) {
+        return voters.clone();
+    }
+
     let mut chosen: Vec<u64> = Vec::new();
     while chosen.len() < count {
         let rank = |node: &u64| {

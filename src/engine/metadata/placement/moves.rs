@@ -19,6 +19,7 @@ use bristlecone_proto::record::{Move, Shard};
 use bristlecone_proto::reply;
 use bristlecone_runtime::planted;
 
+use super::growth::{REDUNDANT_VOTERS_MIN, avoids_two_voters};
 use super::space::{PLANNED, URGENT};
 use super::spread::{Crowding, Domains};
 use super::{Observed, ObservedShard, new_move, planned_voters, rebuild, remaining_move, settings};
@@ -251,6 +252,9 @@ impl<'a> Plan<'a> {
         // If a voter has been lost or has begun to leave since the move was planned, the new replica replaces that
         // voter instead.
         if shard.replicas.len() < self.factor() {
+            if self.would_stop_at_two(shard, |node| live.contains(&node) || expected.contains(&node)) {
+                return Err("obsolete");
+            }
             return Ok(Move { source: 0, target });
         }
         let departing = self.departing(shard, actual).map(|source| Move { source, target });
@@ -292,11 +296,13 @@ impl<'a> Plan<'a> {
         let best_target = |source, room| self.best_target(shard, actual, source, &|node| self.fits(node, actual, room));
         let choice = |source, target, reason| new_move(source, target).map(|chosen| (chosen, reason));
         let swap = |source, room, reason| choice(Some(source), Some(best_target(Some(source), room)?), reason);
+        let has_room = |node| self.is_live(node) && self.fits(node, actual, URGENT);
         match (shard.replicas.len().cmp(&self.factor()), departing) {
             (Ordering::Greater, _) => {
                 let spare = departing.filter(|node| self.can_spare(shard, actual, *node));
                 choice(spare.or_else(|| self.least_useful(shard, actual, 0)), None, "factor")
             }
+            (Ordering::Less, _) if self.would_stop_at_two(shard, has_room) => None,
             (Ordering::Less, _) => choice(None, best_target(departing, URGENT), "factor")
                 .or_else(|| choice(departing.filter(|node| self.is_surplus(shard, *node)), None, "leave")),
             (Ordering::Equal, Some(source)) if self.is_surplus(shard, source) => choice(departing, None, "leave"),
@@ -323,6 +329,14 @@ impl<'a> Plan<'a> {
                 choice(self.least_useful(shard, actual, target), Some(target), "drain")
             }
         }
+    }
+
+    /// Returns whether a shard must keep its single voter, because fewer than two other members are usable.
+    fn would_stop_at_two(&self, shard: &Shard, is_usable: impl Fn(u64) -> bool) -> bool {
+        let counts =
+            |node: &u64| shard.replicas.contains(node) || (self.view.keeps_replicas(*node) && is_usable(*node));
+        avoids_two_voters(self.view, &shard.replicas)
+            && self.view.present_nodes().filter(counts).count() < REDUNDANT_VOTERS_MIN
     }
 
     /// Returns whether a replica must leave a node that is out of disk space. Its size does not matter, because it
@@ -390,6 +404,10 @@ impl<'a> Plan<'a> {
         let needs_relief = from < DISK_SHORT_PERCENT && !self.load(source).is_releasing;
         if needs_relief && makes_a_difference && to >= DISK_ROOMY_PERCENT {
             return Some("disk");
+        }
+        // Spreading single copies would let the failure of any of the nodes stop some workflows, or lose them.
+        if shard.replicas.len() == 1 {
+            return None;
         }
         // Slots never flow from a roomy disk to one that is not, or this would undo the relief of a disk.
         let has_roomy = || {

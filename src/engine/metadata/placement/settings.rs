@@ -77,7 +77,10 @@ pub(in crate::metadata) fn configure(
                 "the replication factor must be 1, 3 or 5, not {factor}"
             )));
         }
-        if factor == 1 && !change.force {
+        let deletes_replicas = view
+            .shards()
+            .any(|shard| shard.replicas.len() > 1 || shard.current_move.is_some());
+        if factor == 1 && deletes_replicas && !change.force {
             return Err(reply::failed_precondition(
                 "a replication factor of 1 deletes all replicas of each shard but one, so the loss of one disk loses \
                  workflows. Nothing was changed; pass --force if this is intended",

@@ -17,6 +17,7 @@ use bristlecone_storage::state::BatchBuilder;
 use bristlecone_storage::state::keys::{Key, META_SLOT, SLOTS};
 
 use super::ObservedShard;
+use super::growth::waits_for_third_node;
 use super::moves::{Plan, WEIGHT_MAX, width};
 use crate::metadata::{MetaView, splits};
 use crate::put_row::PutRow;
@@ -132,6 +133,12 @@ pub(super) fn plan(plan: &Plan<'_>, shards: &mut [Shard]) -> Sizing {
 /// If the nodes need more shards, returns how long the members must be stable before those are created.
 pub(super) fn wait_for_nodes(plan: &Plan<'_>) -> Option<Duration> {
     let nodes = steady_nodes(plan).filter(|nodes| *nodes > 1 && is_enabled(plan))?;
+    // A second node that has no replicas leads nothing, so it needs no shards.
+    let mut shards = plan.view.shards();
+    if shards.all(|shard| waits_for_third_node(plan.view, &shard.replicas)) {
+        return None;
+    }
+
     // The number of shards that there would be if all were as wide as the widest, rounded to the nearest whole number.
     let shares = (u32::from(SLOTS) + plan.widest / 2) / plan.widest;
     let is_uneven = shares < nodes || shares.div_ceil(nodes) * nodes * 100 > shares * SHARE_PERCENT_MAX;

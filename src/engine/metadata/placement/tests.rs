@@ -1,6 +1,7 @@
 //! Tests of placement, on a model in which each move ends when the test says so.
 
 mod disks;
+mod growth;
 mod policy;
 
 use State::{Active, Draining, Leaving, Removed};
@@ -226,7 +227,7 @@ fn any_number_of_joins_and_leaves_ends_balanced() {
         (1, 4, 0),
     ];
     for (nodes, joining, leaving) in sizes {
-        for (shards, factor) in [(3, 3), (32, 3), (10, 1), (7, 5)] {
+        for (shards, factor) in [(3, 3), (32, 3), (7, 5)] {
             let mut model = Model::new(nodes, shards, factor);
             model.set(nodes + 1..=nodes + joining, Active);
             model.set(1..=leaving, Leaving);
@@ -421,7 +422,11 @@ fn meta_voters_are_odd_in_number_and_are_replaced_only_by_ready_learners() {
         );
     };
     let all = &[1, 2, 3, 4, 5, 6];
-    check(&[Active; 2], &[1], all, &[1, 2]);
+    check(&[Active; 2], &[1], all, &[1]);
+    check(&[Active; 2], &[1, 2], all, &[1, 2]);
+    check(&[Active; 3], &[1], &[1, 2], &[1]);
+    check(&[Active; 3], &[1], all, &[1, 2, 3]);
+    check(&[Leaving, Active], &[1], all, &[2]);
     check(&[Active; 4], &[1, 2, 4], all, &[1, 2, 4]);
     check(&[Active; 4], &[1, 2, 3, 4], &[1, 3, 4], &[1, 3, 4]);
     check(&[Active; 6], &[1, 2, 3], &[1, 2, 3, 4], &[1, 2, 3]);

@@ -144,6 +144,10 @@ impl Model {
     /// Checks a settled cluster whose members are all live and active.
     fn assert_optimal(&self) {
         let (plan, shards) = Plan::new(&self.view, &self.observed);
+        if plan.factor() > 1 && waits_for_third_node(&self.view, &self.shard().replicas) {
+            assert!(shards.iter().all(|shard| shard.replicas == self.shard().replicas));
+            return;
+        }
         let nodes = Vec::from_iter(self.observed.live.iter().copied());
         let best = plan
             .domains
@@ -157,6 +161,10 @@ impl Model {
                 "{shard:?}"
             );
             assert_eq!(is_home(&self.view, shard.preferred_leader), has_home, "{shard:?}");
+        }
+        // Single copies do not move for the sake of balance.
+        if plan.factor() == 1 {
+            return;
         }
         let mut weights: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for node in &nodes {
@@ -291,7 +299,13 @@ fn neither_a_replacement_nor_shrinking_splits_shards() {
 
 #[test]
 fn large_machines_lead_up_to_four_shards_unless_they_run_alone() {
-    for (places, cores, shards) in [("a b c", 7, 3), ("a b c", 8, 6), ("a b c", 64, 12), ("a", 64, 3)] {
+    for (places, cores, shards) in [
+        ("a b c", 7, 3),
+        ("a b c", 8, 6),
+        ("a b c", 64, 12),
+        ("a", 64, 3),
+        ("a b", 64, 3),
+    ] {
         let mut model = Model::in_places(places, 3);
         model.set_cores(cores);
         assert_eq!(model.settled_shards(), shards, "{places} with {cores} cores");

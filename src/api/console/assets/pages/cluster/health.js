@@ -76,7 +76,9 @@ function tolerance(cluster) {
     const nodes = `Tolerates ${plural(cluster.failuresTolerated, 'more node failure')}.`;
     return cluster.survives ? `${nodes} Survives the loss of ${cluster.survives}.` : nodes;
   }
-  if (cluster.nodes.length === 1) return 'A single node tolerates no failure.';
+  if (cluster.nodes.length === 1) {
+    return 'A single node tolerates no failure. To add two more, run `bristlecone cluster invite` on it.';
+  }
   return 'Tolerates no further node failure. Do not stop a node now.';
 }
 
