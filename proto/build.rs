@@ -27,6 +27,7 @@ const OWN_FILES: &[&str] = &[
     "bristlecone/node.proto",
     "bristlecone/standby.proto",
     "bristlecone/admin.proto",
+    "bristlecone/temporal_admin.proto",
 ];
 
 /// The services that get a client. None has a streaming method.

@@ -337,3 +337,9 @@ def test_temporals_admin_service_names_its_replacements(cluster):
             assert caught.value.code() == grpc.StatusCode.UNIMPLEMENTED and replacement in caught.value.details()
             program, *command = replacement.split()
             (cluster.temporal if program == "temporal" else cluster.cli)(*command, "--help")
+
+        # The two methods that are served need credentials, like the RPCs that serve them.
+        for method in ["GetSearchAttributes", "AddSearchAttributes"]:
+            with pytest.raises(grpc.RpcError) as caught:
+                channel.unary_unary(f"/temporal.server.api.adminservice.v1.AdminService/{method}")(b"", timeout=TIMEOUT)
+            assert caught.value.code() in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)

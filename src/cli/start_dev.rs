@@ -12,7 +12,7 @@ use bristlecone_config::{self as config, Setting};
 use bristlecone_node::server::ServerInfo;
 use bristlecone_node::server::archival_flags::ArchivalFlags;
 use bristlecone_node::server::console_flags::{ConsoleFlags, parse_ip};
-use bristlecone_node::server::namespace_flags::search_attribute;
+use bristlecone_node::server::namespace_flags::{SAMPLE_ATTRIBUTES, search_attribute};
 use bristlecone_node::server::settings::LogFormat;
 use bristlecone_node::server::tls_flags::TlsFlags;
 use bristlecone_node::server::trace_flags::{OtelVariables, TraceFlags};
@@ -21,24 +21,13 @@ use clap::CommandFactory;
 
 use super::logging;
 use super::signals::Signals;
-use super::{Cli, Outcome, serve};
+use super::{Cli, Outcome, environment, serve};
 
 /// The prefixes of the flags that protect the server.
 const SECURITY_PREFIXES: [&str; 4] = ["--tls", "--auth", "--admin", "--archival"];
 
 /// How far the console's default port is above the API's, as in Temporal.
 const UI_PORT_OFFSET: u16 = 1_000;
-
-/// The search attributes that Temporal's test server has without registration.
-const TEST_SERVER_ATTRIBUTES: [&str; 7] = [
-    "CustomStringField=Text",
-    "CustomTextField=Text",
-    "CustomKeywordField=Keyword",
-    "CustomIntField=Int",
-    "CustomDoubleField=Double",
-    "CustomBoolField=Bool",
-    "CustomDatetimeField=Datetime",
-];
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
@@ -52,34 +41,34 @@ pub(super) struct Args {
     #[arg(long, short, default_value_t = 7233)]
     port: u16,
     /// Port for the JSON API and the Nexus routes. Port 0 selects a free port [default: disabled].
-    #[arg(long, value_name = "PORT")]
+    #[arg(long, env = "BRISTLECONE_HTTP_PORT", value_name = "PORT")]
     http_port: Option<u16>,
     /// HTTP port for Prometheus metrics (/metrics) and the liveness and readiness probes (/healthz, /readyz).
-    #[arg(long, value_name = "PORT")]
+    #[arg(long, env = "BRISTLECONE_METRICS_PORT", value_name = "PORT")]
     metrics_port: Option<u16>,
     /// Port for the web console. Port 0 selects a free port [default: --port plus 1000, or a free one if that is busy].
-    #[arg(long, value_name = "PORT")]
+    #[arg(long, env = "BRISTLECONE_UI_PORT", value_name = "PORT")]
     ui_port: Option<u16>,
     /// Do not serve the web console.
-    #[arg(long)]
+    #[arg(long, env = "BRISTLECONE_HEADLESS")]
     headless: bool,
     /// IP address to listen on.
     #[arg(long, default_value = "127.0.0.1", value_parser = parse_ip)]
     ip: IpAddr,
     /// IP address for the web console [default: --ip].
-    #[arg(long, value_name = "IP", value_parser = parse_ip)]
+    #[arg(long, env = "BRISTLECONE_UI_IP", value_name = "IP", value_parser = parse_ip)]
     ui_ip: Option<IpAddr>,
     /// URL path prefix of the web console, such as /temporal behind a proxy [default: /].
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, env = "BRISTLECONE_UI_PUBLIC_PATH", value_name = "PATH")]
     ui_public_path: Option<String>,
     /// Ignored: the web console is built in.
     #[arg(long, value_name = "PATH", hide = true)]
     ui_asset_path: Option<String>,
     /// URL of the codec server with which the web console decodes and encodes payloads.
-    #[arg(long, value_name = "URL")]
+    #[arg(long, env = "BRISTLECONE_UI_CODEC_ENDPOINT", value_name = "URL")]
     ui_codec_endpoint: Option<String>,
     /// What browsers send to the codec server to identify the user: cookies, token, or both [default: nothing].
-    #[arg(long, value_name = "METHOD,...")]
+    #[arg(long, env = "BRISTLECONE_UI_CODEC_AUTH", value_name = "METHOD,...")]
     ui_codec_auth: Option<String>,
     /// Ignored: Bristlecone does not use SQLite.
     #[arg(long, value_name = "PRAGMA=VALUE", hide = true)]
@@ -91,27 +80,39 @@ pub(super) struct Args {
     #[arg(long, value_name = "NAME=TYPE", value_parser = search_attribute)]
     search_attribute: Vec<(String, i32)>,
     /// TOML file with the JWT issuers to trust and the roles of client certificates. Turns authorization on.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "BRISTLECONE_AUTH_CONFIG", value_name = "FILE")]
     auth_config: Option<PathBuf>,
     /// File with keys that have the cluster's admin role, one per line. Turns authorization on.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "BRISTLECONE_ADMIN_KEY_FILE", value_name = "FILE")]
     admin_key_file: Option<PathBuf>,
     /// Archival URI for namespaces that do not set their own [default: the directory bristlecone-archive next to
     /// --db-filename, or a temporary directory].
+    // It has no variable, so that a test server never writes to a real cluster's archive.
     #[arg(long, value_name = "URI")]
     archival_uri: Option<String>,
     /// URIs at or below which namespaces may archive, in addition to --archival-uri [default: any directory, if the
     /// server has no authorization and listens only on loopback].
-    #[arg(long, value_delimiter = ',', value_name = "PREFIX,...")]
+    #[arg(
+        long,
+        env = "BRISTLECONE_ARCHIVAL_ALLOW",
+        value_delimiter = ',',
+        value_name = "PREFIX,..."
+    )]
     archival_allow: Vec<String>,
     /// Skip time whenever all workflows are idle, without waiting for an SDK's test environment to unlock the clock.
     #[arg(long, conflicts_with = "db_filename")]
     enable_time_skipping: bool,
     /// Log level: debug, info, warn, error, never, or levels per module such as `warn,bristlecone_raft=debug`.
-    #[arg(long, default_value = "warn", value_name = "LEVEL")]
+    #[arg(long, env = "BRISTLECONE_LOG_LEVEL", default_value = "warn", value_name = "LEVEL")]
     log_level: String,
     /// Log format.
-    #[arg(long, value_enum, default_value_t, value_name = "FORMAT")]
+    #[arg(
+        long,
+        env = "BRISTLECONE_LOG_FORMAT",
+        value_enum,
+        default_value_t,
+        value_name = "FORMAT"
+    )]
     log_format: LogFormat,
     /// Print the effective configuration at startup.
     #[arg(long)]
@@ -121,11 +122,11 @@ pub(super) struct Args {
     #[command(flatten)]
     trace: TraceFlags,
     /// Serve the metrics port without TLS or authorization.
-    #[arg(long)]
+    #[arg(long, env = "BRISTLECONE_METRICS_INSECURE")]
     metrics_insecure: bool,
     /// Allow listening on a non-loopback address without TLS or authorization. If they are configured, they still
     /// apply.
-    #[arg(long)]
+    #[arg(long, env = "BRISTLECONE_INSECURE")]
     insecure: bool,
 }
 
@@ -133,6 +134,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let runtime = serve::runtime()?;
     let signals = Signals::install(&runtime)?;
     logging::init(&args.log_level, args.log_format)?;
+    environment::log_service_links::<Args>();
     if args.ui_asset_path.is_some() {
         stdio::report("ignoring --ui-asset-path: the web console is built in, and cannot load another UI's files");
     }
@@ -322,7 +324,7 @@ pub(super) fn as_test_server(mut argv: Vec<OsString>) -> Vec<OsString> {
         .and_then(|word| word.to_str())
         .is_some_and(|word| word.parse::<u16>().is_ok())
     {
-        let attributes = TEST_SERVER_ATTRIBUTES
+        let attributes = SAMPLE_ATTRIBUTES
             .into_iter()
             .flat_map(|attribute| ["--search-attribute", attribute]);
         let names_console = |word: &OsString| word == "--headless" || word.to_string_lossy().starts_with("--ui-");
@@ -441,10 +443,7 @@ mod tests {
             (config.listen.port(), config.test_service),
             (4711, Some(TestService::Locked))
         );
-        assert_eq!(
-            config.namespaces[0].search_attributes.len(),
-            TEST_SERVER_ATTRIBUTES.len()
-        );
+        assert_eq!(config.namespaces[0].search_attributes.len(), SAMPLE_ATTRIBUTES.len());
         assert_eq!(
             parse("4711 --enable-time-skipping").expect("known").test_service,
             Some(TestService::Unlocked)
@@ -472,6 +471,21 @@ mod tests {
         );
         assert_eq!([console("start-dev --headless"), console("4711")], [None; 2]);
         assert!(parse("start-dev --ui-ip 0.0.0.0").is_err());
+    }
+
+    #[test]
+    fn the_flags_that_it_shares_with_start_read_the_same_variables() {
+        let root = Cli::command();
+        let start = root.find_subcommand("start").expect("start is a subcommand");
+        let start_dev = root.find_subcommand("start-dev").expect("start-dev is a subcommand");
+        let mut different = Vec::new();
+        for arg in start_dev.get_arguments() {
+            let shared = start.get_arguments().find(|other| other.get_long() == arg.get_long());
+            if shared.is_some_and(|other| other.get_env() != arg.get_env()) {
+                different.push(arg.get_id().as_str());
+            }
+        }
+        assert_eq!(different, ["archival_uri"]);
     }
 
     #[test]

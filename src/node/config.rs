@@ -70,7 +70,9 @@ pub struct NodeConfig {
     pub replace_after: Option<Duration>,
     /// Labels that say where the node runs. Placement spreads replicas by `region` and `zone`.
     pub locality: BTreeMap<String, String>,
-    /// Namespaces to create at every start if they are missing. A new cluster always gets `default`.
+    /// The namespaces that a cluster gets if this node creates it: normally `default`. Later starts do not use them.
+    pub first_namespaces: Vec<RequestedNamespace>,
+    /// Namespaces to create at every start if they are missing.
     pub namespaces: Vec<RequestedNamespace>,
     /// Listen address for Prometheus metrics and HTTP probes; `None` disables them.
     pub metrics_listen: Option<SocketAddr>,
@@ -223,6 +225,7 @@ impl NodeConfig {
             feature_level_max: FEATURE_LEVEL_MAX,
             replace_after: Some(REPLACE_AFTER_DEFAULT),
             locality: BTreeMap::new(),
+            first_namespaces: vec![RequestedNamespace::named("default")],
             namespaces: Vec::new(),
             metrics_listen: None,
             metrics_insecure: false,

@@ -23,6 +23,7 @@ use tonic_health::server::{HealthReporter, HealthService};
 use tonic_reflection::server::Builder;
 use tower::ServiceExt;
 
+use super::temporal_admin::Alias;
 use super::test_service::{TestCall, served_descriptors};
 use super::{access, codec, headers, status, temporal_admin, upload};
 use crate::auth::{Caller, Origin};
@@ -132,7 +133,11 @@ impl ApiService {
         if request.headers().contains_key(temporal::MIGRATION_HEADER) {
             return temporal::errors::not_temporal().into_http();
         }
-        let path = request.uri().path();
+        let alias = Alias::of(request.uri().path());
+        let path = match alias {
+            Some(alias) => alias.served_path(),
+            None => request.uri().path(),
+        };
         let Some(endpoint) = self.endpoints.get(path) else {
             let Some(route) = ROUTES.get(path).copied() else {
                 // An unknown method gets `UNIMPLEMENTED`, on which clients rely to detect an older server.
@@ -155,14 +160,22 @@ impl ApiService {
         };
         let origin = Origin::of(request.headers(), request.extensions());
         let admission = endpoint.admit(&self.frontend, &metadata, origin).await;
-        admission.run(|call| self.exchange(call, request)).await
+        admission.run(|call| self.exchange(call, alias, request)).await
     }
 
     /// Reads the request of an admitted call, passes it to the frontend, and builds the response.
-    async fn exchange(&self, call: AdmittedCall, request: http::Request<Body>) -> http::Response<Body> {
+    async fn exchange(
+        &self,
+        call: AdmittedCall,
+        alias: Option<Alias>,
+        request: http::Request<Body>,
+    ) -> http::Response<Body> {
         let (head, body) = request.into_parts();
         let client = head.extensions.get::<Client>().cloned();
-        let bytes_max = request_bytes_max(&call, self.frontend.extra_request_bytes());
+        let mut bytes_max = request_bytes_max(&call, self.frontend.extra_request_bytes());
+        if alias.is_some() {
+            bytes_max = bytes_max.min(SMALL_REQUEST_BYTES_MAX);
+        }
         let headers = codec::needed_headers(&head.headers);
         drop(head);
         let connection = client.as_ref().map_or(Tenant::NONE, Client::tenant);
@@ -173,7 +186,12 @@ impl ApiService {
         *request.headers_mut() = headers;
         let running = client.map(|client| client.begin_call(Sender::of(call.caller())));
         let memory = call.memory();
-        let response = codec::serve(request, bytes_max, Box::new(|message| call.handle_encoded(message))).await;
+        let handle = move |message: bytes::Bytes| match alias.map(|alias| alias.translate(&message)) {
+            None => call.handle_encoded(message),
+            Some(Ok(translated)) => call.handle_encoded(translated),
+            Some(Err(rejection)) => std::future::ready(Err(rejection)).boxed(),
+        };
+        let response = codec::serve(request, bytes_max, Box::new(handle)).await;
         until_sent(response, memory.take_response(), running)
     }
 

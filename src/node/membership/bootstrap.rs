@@ -171,7 +171,7 @@ fn bootstrap(
     restored: Option<&RestoredData>,
 ) -> anyhow::Result<Startup> {
     let founding = match restored {
-        None => founding::new_cluster(node.env, settings, candidates)?,
+        None => founding::new_cluster(node.env, settings, candidates, &node.config.first_namespaces)?,
         Some(restored) => restored_start::new_cluster(node.env, settings, candidates, restored)?,
     };
     let cluster = founding.cluster.clone().required("Founding.cluster")?;

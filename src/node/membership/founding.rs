@@ -20,6 +20,7 @@ use bristlecone_storage::state::keys::{META_SLOT, SLOTS};
 
 use super::namespaces;
 use super::restored_start::id_of;
+use crate::config::RequestedNamespace;
 use crate::env::Env;
 
 /// The id of the node that builds the `Founding`.
@@ -34,6 +35,7 @@ pub(crate) fn new_cluster(
     env: &Env,
     settings: BootstrapSettings,
     candidates: Vec<Candidate>,
+    first_namespaces: &[RequestedNamespace],
 ) -> anyhow::Result<Founding> {
     let token_key: Vec<u8> = [env.entropy.next(), env.entropy.next()]
         .iter()
@@ -64,7 +66,7 @@ pub(crate) fn new_cluster(
     }
 
     founding.shards = shard_map(settings, &founding.members);
-    founding.namespaces = namespaces::initial(&*env.entropy, now).into();
+    founding.namespaces = namespaces::initial(first_namespaces, &*env.entropy, now);
     founding.cluster = Some(Cluster {
         cluster_id,
         name: "bristlecone".to_string(),

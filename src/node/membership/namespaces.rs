@@ -2,10 +2,10 @@
 //! which are those in `--namespaces`.
 //!
 //! # Contract
-//! `default` and Temporal's system namespace are part of the cluster's first metadata entry, so they are created
-//! exactly once. Requested namespaces and their search attributes are created at every start if they are missing, and
-//! any number of nodes may do so concurrently. Nothing is ever removed, and the name of a deleted namespace is not
-//! reused while the namespace can still be undeleted.
+//! The *first* namespaces (normally `default`) and Temporal's system namespace are part of the cluster's first metadata
+//! entry, so they are created exactly once. Requested namespaces and their search attributes are created at every start
+//! if they are missing, and any number of nodes may do so concurrently. Nothing is ever removed, and the name of a
+//! deleted namespace is not reused while the namespace can still be undeleted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +34,7 @@ const START_WAIT: Duration = Duration::from_secs(10);
 const RETRY: RetryPolicy = RetryPolicy::constant("namespace_creation", Duration::from_millis(200));
 
 /// Returns the namespaces of a new cluster, with the system namespace last.
-pub fn initial(entropy: &dyn Entropy, now: UnixNanos) -> [Namespace; 2] {
+pub fn initial(first: &[RequestedNamespace], entropy: &dyn Entropy, now: UnixNanos) -> Vec<Namespace> {
     let system = Namespace {
         description: "Temporal internal system namespace".to_string(),
         owner_email: "temporal-core@temporal.io".to_string(),
@@ -46,7 +46,12 @@ pub fn initial(entropy: &dyn Entropy, now: UnixNanos) -> [Namespace; 2] {
             now,
         )
     };
-    [new_namespace(new_id(entropy), "default", now), system]
+    let create = |requested: &RequestedNamespace| Namespace {
+        retention: Some(requested.retention.unwrap_or(duration(RETENTION))),
+        search_attributes: requested.search_attributes.iter().cloned().collect(),
+        ..new_namespace(new_id(entropy), &requested.name, now)
+    };
+    first.iter().map(create).chain([system]).collect()
 }
 
 /// The dependencies of the task that creates namespaces.

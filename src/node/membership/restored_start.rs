@@ -101,7 +101,7 @@ pub fn new_cluster(
             "a restored cluster keeps the shards of its backup"
         );
     }
-    let mut founding = founding::new_cluster(env, settings, candidates)?;
+    let mut founding = founding::new_cluster(env, settings, candidates, &[])?;
     let fresh = founding.cluster.take().required("Founding.cluster")?;
     let source = read_cluster(&*env.state)?;
     let mut restore = source.restore.required("Cluster.restore")?;

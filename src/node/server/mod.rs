@@ -3,6 +3,7 @@
 //! The CLI and applications that embed a node both use [`Server`]. The `bristlecone` crate states its contract.
 
 pub mod archival_flags;
+pub mod auto_setup;
 mod builder;
 pub mod console_flags;
 pub mod container;

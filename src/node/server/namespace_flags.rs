@@ -13,6 +13,18 @@ use bristlecone_config::Settings;
 use bristlecone_engine::metadata::checks::attributes_max;
 use bristlecone_query as query;
 
+/// The search attributes that Temporal's test server has without registration, and that its auto-setup image
+/// registers.
+pub const SAMPLE_ATTRIBUTES: [&str; 7] = [
+    "CustomStringField=Text",
+    "CustomTextField=Text",
+    "CustomKeywordField=Keyword",
+    "CustomIntField=Int",
+    "CustomDoubleField=Double",
+    "CustomBoolField=Bool",
+    "CustomDatetimeField=Datetime",
+];
+
 impl RequestedNamespace {
     /// Checks the name and the search attributes against the limits that the API applies.
     ///
@@ -35,6 +47,26 @@ impl RequestedNamespace {
         }
         Ok(())
     }
+}
+
+/// Returns the namespaces of a new cluster: `default`, or those that the variables of auto-setup have `chosen`.
+pub(super) fn first_namespaces(
+    chosen: Option<Vec<RequestedNamespace>>,
+    settings: &Settings,
+) -> anyhow::Result<Vec<RequestedNamespace>> {
+    let Some(chosen) = chosen else {
+        return Ok(vec![RequestedNamespace::named("default")]);
+    };
+    for namespace in &chosen {
+        namespace.validate(settings).context("DEFAULT_NAMESPACE")?;
+        ensure!(
+            namespace.retention.is_none() || check_retention(namespace.retention, settings).is_ok(),
+            "DEFAULT_NAMESPACE_RETENTION is below the cluster's minimum of {}s; raise it, or lower \
+             system.namespaceMinRetentionLocal with --set",
+            settings.frontend.retention_ms_min / 1000
+        );
+    }
+    Ok(chosen)
 }
 
 /// Parses `NAME[:RETENTION][:ATTRIBUTE=TYPE]...`, with the limits that the API applies.

@@ -33,11 +33,11 @@ use super::namespace_flags;
 use super::peer_tls_flags::Token;
 use super::tls_flags::TlsFlags;
 use super::trace_flags::{OtelVariables, TraceFlags};
-use crate::NodeConfig;
 use crate::config::REPLACE_AFTER_DEFAULT;
+use crate::{NodeConfig, RequestedNamespace};
 
-const API_PORT_DEFAULT: u16 = 7233;
-const HTTP_PORT_DEFAULT: u16 = 7243;
+pub(super) const API_PORT_DEFAULT: u16 = 7233;
+pub(super) const HTTP_PORT_DEFAULT: u16 = 7243;
 const LISTEN_DEFAULT: &str = "127.0.0.1:7233";
 const LOG_LEVEL_DEFAULT: &str = "info";
 /// Cap on the state store's memory if neither the operator nor a cgroup sets a limit, because the machine may be
@@ -136,6 +136,14 @@ pub struct Settings {
         value_name = "NAMESPACE,..."
     )]
     namespaces: Option<Vec<String>>,
+    /// Replaces `default` as the namespaces of a new cluster. Only `auto_setup.rs` fills it in.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(super) first_namespaces: Option<Vec<RequestedNamespace>>,
+    /// Dynamic configuration that `set` overrides key by key. Only `auto_setup.rs` fills it in.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(super) default_set: Option<Vec<String>>,
     /// Port on the --listen host for the JSON API and the Nexus routes [default: 7243 if it is free and the API's port
     /// is 7233, otherwise disabled].
     #[arg(long, env = "BRISTLECONE_HTTP_PORT", value_name = "PORT")]
@@ -149,7 +157,7 @@ pub struct Settings {
         value_name = "BOOL",
         require_equals = true
     )]
-    no_http: Option<bool>,
+    pub(super) no_http: Option<bool>,
     /// Port for the web console, which uses the same TLS and authorization as the API [default: disabled].
     #[arg(long, env = "BRISTLECONE_UI_PORT", value_name = "PORT")]
     pub(super) ui_port: Option<u16>,
@@ -433,6 +441,7 @@ impl Settings {
             test_shards replication_factor join replace_after locality namespaces http_port no_http ui_port ui_ip
             ui_public_path ui_codec_endpoint ui_codec_auth headless metrics_port otlp_endpoint otlp_protocol
             otlp_sample_ratio standby_of container secrets_dir shared_secrets tls_hosts
+            first_namespaces default_set
             otlp_spans_per_second otlp_service_name otlp_headers_file otlp_ca otlp_cert otlp_key auth_config
             admin_key_file backup_key_file archival_uri archival_allow archival_default archival_key_file memory_limit
             shutdown_delay feature_level_max join_token join_token_file peer_cert peer_key peer_ca peer_name log_level
@@ -540,10 +549,12 @@ impl Settings {
         let role = membership::role(&self)?;
         let standby_of = membership::standby_of(&self, &role)?;
         let peer_tls = self.peer_tls_options()?;
-        let given: Result<Vec<config::Setting>, String> =
-            self.set.iter().flatten().map(|setting| setting.parse()).collect();
         let mut settings = config::Settings::default();
-        config::apply(&mut settings, &given.map_err(anyhow::Error::msg).context("--set")?).context("--set")?;
+        for texts in [&self.default_set, &self.set] {
+            let given: Result<Vec<config::Setting>, String> = texts.iter().flatten().map(|text| text.parse()).collect();
+            config::apply(&mut settings, &given.map_err(anyhow::Error::msg).context("--set")?).context("--set")?;
+        }
+        let first_namespaces = namespace_flags::first_namespaces(self.first_namespaces, &settings)?;
         let namespace = |text: &String| {
             namespace_flags::namespace(text, &settings).with_context(|| format!("--namespaces {text:?}"))
         };
@@ -605,6 +616,7 @@ impl Settings {
                 .map(Keys::load)
                 .transpose()
                 .context("--backup-key-file")?,
+            first_namespaces,
             namespaces,
             metrics_listen: self.metrics_port.map(|port| SocketAddr::new(listen.ip(), port)),
             metrics_insecure: self.metrics_insecure.unwrap_or(false),

@@ -5,27 +5,26 @@ use std::path::PathBuf;
 use anyhow::{bail, ensure};
 use bristlecone_base::tls::{ClientAuth, TlsOptions, TlsVersion};
 
-/// The flags of `start-dev`. For `start`, the same settings also come from environment variables and a file; see
-/// `settings.rs`.
+/// The flags of `start-dev`. For `start`, the same settings also come from a file; see `settings.rs`.
 #[derive(Debug, clap::Args)]
 pub struct TlsFlags {
     /// Serve TLS with server.crt, server.key and, if it exists, client-ca.crt from this directory.
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, env = "BRISTLECONE_TLS_DIR", value_name = "DIR")]
     pub tls_dir: Option<PathBuf>,
     /// Serve TLS with the certificate chain in this PEM file.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "BRISTLECONE_TLS_CERT", value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
     /// PEM file with the certificate's private key.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "BRISTLECONE_TLS_KEY", hide_env_values = true, value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
     /// PEM file with the CAs that client certificates must chain to.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "BRISTLECONE_TLS_CLIENT_CA", value_name = "FILE")]
     pub tls_client_ca: Option<PathBuf>,
     /// Whether clients of the API port must present a certificate [default: optional].
-    #[arg(long, value_enum, value_name = "MODE")]
+    #[arg(long, env = "BRISTLECONE_TLS_CLIENT_AUTH", value_enum, value_name = "MODE")]
     pub tls_client_auth: Option<ClientAuth>,
     /// Oldest TLS version that clients may use [default: 1.3].
-    #[arg(long, value_enum, value_name = "VERSION")]
+    #[arg(long, env = "BRISTLECONE_TLS_MIN_VERSION", value_enum, value_name = "VERSION")]
     pub tls_min_version: Option<TlsVersion>,
 }
 

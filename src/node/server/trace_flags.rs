@@ -33,37 +33,36 @@ const STANDARD_PREFIXES: [&str; 13] = [
     "OTEL_TRACES_",
 ];
 
-/// The flags of `start-dev`. For `start`, the same settings also come from environment variables and a file; see
-/// `settings.rs`.
+/// The flags of `start-dev`. For `start`, the same settings also come from a file; see `settings.rs`.
 #[derive(Debug, Default, PartialEq, clap::Args)]
 pub struct TraceFlags {
     /// Send traces to the OpenTelemetry collector at this URL, such as `http://localhost:4317` [default: no traces,
     /// unless the standard OTEL_* variables turn them on].
-    #[arg(long, value_name = "URL")]
+    #[arg(long, env = "BRISTLECONE_OTLP_ENDPOINT", value_name = "URL")]
     pub otlp_endpoint: Option<String>,
     /// Protocol of the collector [default: grpc].
-    #[arg(long, value_enum, value_name = "PROTOCOL")]
+    #[arg(long, env = "BRISTLECONE_OTLP_PROTOCOL", value_enum, value_name = "PROTOCOL")]
     pub otlp_protocol: Option<Protocol>,
     /// Fraction of requests to trace, from 0 to 1. Applies only to requests without a trace context [default: 1].
-    #[arg(long, value_name = "RATIO")]
+    #[arg(long, env = "BRISTLECONE_OTLP_SAMPLE_RATIO", value_name = "RATIO")]
     pub otlp_sample_ratio: Option<f64>,
     /// Stop tracing new requests while the node produces more spans per second than this [default: 2000].
-    #[arg(long, value_name = "N")]
+    #[arg(long, env = "BRISTLECONE_OTLP_SPANS_PER_SECOND", value_name = "N")]
     pub otlp_spans_per_second: Option<u32>,
     /// Service name in traces [default: bristlecone].
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, env = "BRISTLECONE_OTLP_SERVICE_NAME", value_name = "NAME")]
     pub otlp_service_name: Option<String>,
     /// File with headers for the collector, one NAME=VALUE per line.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "BRISTLECONE_OTLP_HEADERS_FILE", value_name = "FILE")]
     pub otlp_headers_file: Option<PathBuf>,
     /// PEM file with the CAs of the collector's certificate [default: the system's CAs].
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "BRISTLECONE_OTLP_CA", value_name = "FILE")]
     pub otlp_ca: Option<PathBuf>,
     /// PEM file with a client certificate for the collector.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "BRISTLECONE_OTLP_CERT", value_name = "FILE")]
     pub otlp_cert: Option<PathBuf>,
     /// PEM file with the private key of --otlp-cert.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, env = "BRISTLECONE_OTLP_KEY", hide_env_values = true, value_name = "FILE")]
     pub otlp_key: Option<PathBuf>,
 }
 

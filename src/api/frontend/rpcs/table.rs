@@ -3,6 +3,7 @@
 //! `workflows.rs`, `operator.rs` and `admin.rs` have the RPCs, which take the path in `admission.rs` whether they
 //! arrive by gRPC, as JSON or from the console, and whether they run here or are forwarded to Temporal. `routes.rs` has
 //! the calls that their transport serves itself. Tests compare the rows with the descriptors of all services.
+//! `grpc/temporal_admin.rs` gives two rows of the operator service a second path, for `tctl admin`.
 //!
 //! # Columns
 //! | Column | Meaning |
