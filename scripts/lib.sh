@@ -215,6 +215,7 @@ need_release_tools() {
   for part in "$@"; do
     case $part in
       wheel) need_virtualenv "$tools/hatchling" "$root/scripts/deploy/python/requirements.txt" ;;
+      npm) has npm ;;
       deb) has dpkg-deb ;;
       image) has buildah || install_packages buildah ca-certificates ;;
       chart) need_conda_program helm kubernetes-helm ;;

@@ -19,10 +19,10 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {runner: ubuntu-24.04, parts: archive wheel deb image sbom chart}
-          - {runner: ubuntu-24.04-arm, parts: archive wheel deb image sbom}
-          - {runner: macos-15, parts: archive wheel}
-          - {runner: macos-15-intel, parts: archive wheel}
+          - {runner: ubuntu-24.04, parts: archive wheel npm deb image sbom chart}
+          - {runner: ubuntu-24.04-arm, parts: archive wheel npm deb image sbom}
+          - {runner: macos-15, parts: archive wheel npm}
+          - {runner: macos-15-intel, parts: archive wheel npm}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 240
     steps:
@@ -35,6 +35,9 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.12"
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 24
       - if: runner.os == 'Linux'
         uses: actions/setup-go@v5
         with:
@@ -55,6 +58,14 @@ jobs:
         run: |
           python -m pip install files/*.whl temporalio
           python cluster-tests/deploy/first_workflow.py
+      - name: Run the binary of the npm package
+        run: |
+          cd "$(mktemp -d)"
+          npm install --offline "$GITHUB_WORKSPACE"/files/*.npm.tgz
+          npx --offline bristlecone version
+      - name: Keep one copy of the npm package that all platforms share
+        if: matrix.runner != 'ubuntu-24.04'
+        run: find files -name '*.npm.tgz' ! -name '*-linux-*' ! -name '*-darwin-*' -delete
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}
@@ -115,3 +126,26 @@ jobs:
           merge-multiple: true
       - run: mkdir dist && mv ./*.whl dist
       - uses: pypa/gh-action-pypi-publish@release/v1
+
+  npm:
+    # Set this variable once npm has all five packages, with this workflow as their trusted publisher.
+    if: vars.PUBLISH_TO_NPM == 'true'
+    needs: publish
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    environment: npm
+    permissions:
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          merge-multiple: true
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 24
+      - name: Publish the binaries, and then the package that depends on them
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          for file in ./bristlecone-"$version"-*.npm.tgz "./bristlecone-$version.npm.tgz"; do
+            npm publish "$file" --tag ${{ contains(github.ref_name, '-') && 'next' || 'latest' }}
+          done

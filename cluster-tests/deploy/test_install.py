@@ -22,6 +22,9 @@ setting() { sed -n "s/^$1=//p" /usr/lib/systemd/system/bristlecone.service; }
 (cd /var/lib && install -d -o "$(setting User)" -m "$(setting StateDirectoryMode)" $(setting StateDirectory))
 setpriv --reuid "$(setting User)" --regid "$(setting Group)" --clear-groups $(setting ExecStart) >node.log 2>&1 &
 """
+# Prints the owner and mode of what the unit needs besides its state directories.
+UNIT_PATHS = "stat --format='%U %a' /var/backups/bristlecone /etc/bristlecone/secrets /etc/bristlecone/environment"
+UNIT_PATH_OWNERS = "bristlecone 700\nbristlecone 700\nroot 600\n"
 
 
 def procedure(heading):
@@ -74,6 +77,7 @@ def test_the_archive_runs_a_workflow_and_installs_as_a_service(debian):
     install, add_service = procedure("Archive")
     assert "Hello, world" in debian(f"{install}bristlecone start-dev & {WORKFLOW}")
     debian(add_service + configure_cluster_node())
+    assert debian(UNIT_PATHS) == UNIT_PATH_OWNERS
 
 
 def configure_cluster_node():
@@ -90,6 +94,7 @@ def test_the_debian_package_runs_a_workflow_and_keeps_settings_and_data(debian):
     install, enable = procedure("Debian package")[0].splitlines()
     # As in a container, where systemd does not run.
     debian(f"{install}\ntest ! -e /systemctl.log")
+    assert debian(UNIT_PATHS) == UNIT_PATH_OWNERS
     console = "python3 -c 'import urllib.request as r; r.urlopen(\"http://127.0.0.1:8233\")'"
     assert "Hello, world" in debian(f"{enable}{START_UNIT}{WORKFLOW}{console}")
 
@@ -108,6 +113,7 @@ def test_the_debian_package_runs_a_workflow_and_keeps_settings_and_data(debian):
         "disable --now bristlecone",
         "daemon-reload",
     ]
+    assert debian(UNIT_PATHS) == UNIT_PATH_OWNERS
     assert set(debian("stat --format=%U /var/lib/bristlecone/*").split()) == {"bristlecone"}
     assert "first" in debian(f"""{install}{START_UNIT}
 until bristlecone cluster members >/dev/null 2>&1; do sleep 0.2; done

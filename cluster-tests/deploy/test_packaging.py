@@ -63,6 +63,12 @@ def test_the_wheel_runs_a_workflow(release_files, tmp_path):
     assert "Hello, world" in run(sys.executable, Path(__file__).with_name("first_workflow.py"), env=env)
 
 
+def test_the_npm_package_has_the_binary(release_files, tmp_path):
+    (tmp_path / "package.json").write_text("{}")
+    run("npm", "install", "--offline", *release_files.glob("*.npm.tgz"), cwd=tmp_path)
+    assert run(tmp_path / "node_modules/.bin/bristlecone", "version") == run(PROGRAM, "version")
+
+
 def test_the_development_server_needs_no_privileges_and_no_writable_directory(image, network, containers, tmp_path):
     command, log = [*image.entrypoint, "start-dev", "--ip=0.0.0.0", "--insecure"], tmp_path / "dev.log"
     server = containers["dev"] = Container(image, network, network.attach(), command, image.user, log)
@@ -98,6 +104,7 @@ def test_the_debian_package_has_the_service_and_its_settings(release_files, tmp_
         config,
         "/etc/needrestart/conf.d/bristlecone.conf",
     ]
+    assert (tmp_path / "root/usr/share/doc/bristlecone/docs/operate/disaster-recovery.md").exists()
     # needrestart's settings are Perl. A service whose pattern maps to 0 is not restarted.
     restarts = 'do shift; $rc = $nrconf{override_rc}; print @$rc{grep "bristlecone.service" =~ $_, keys %$rc}'
     assert run("perl", "-e", restarts, tmp_path / "root/etc/needrestart/conf.d/bristlecone.conf") == "0"
@@ -195,7 +202,10 @@ def test_systemd_unit_is_valid_and_hardened(archive):
     unit = archive / "systemd" / "bristlecone.service"
     # `verify` checks that the program exists, and only warns about unknown settings.
     verify = f"mount --bind {archive} /usr/local/bin && systemd-analyze verify {unit} 2>&1"
-    assert "bristlecone.service" not in run("unshare", "--mount", "sh", "-c", verify)
+    warnings = run("unshare", "--mount", "sh", "-c", verify)
+    if int(run("systemd-analyze", "--version").split()[1]) < 254:
+        warnings = re.sub(r".*Unknown key.* '(RestartSteps|RestartMaxDelaySec)' .*, ignoring\.", "", warnings)
+    assert "bristlecone.service" not in warnings
     # The exposure is out of 100. What remains is network access.
     run("systemd-analyze", "security", "--offline=true", "--threshold=20", unit)
 

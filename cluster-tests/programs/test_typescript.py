@@ -1,8 +1,51 @@
-"""The TypeScript SDK: docs/examples/typescript, compiled in advance."""
+"""The TypeScript SDK: docs/examples/typescript, compiled in advance, and the server's npm package."""
 
-from harness import TOOLS
+import shutil
+from pathlib import Path
+
+from harness import PROGRAM, ROOT, TOOLS, Endpoint, Process, eventually, free_port, is_listening
+
+EXAMPLE = TOOLS / "typescript"
+
+
+class Offline(Endpoint):
+    def variables(self):
+        return {"npm_config_offline": "true", "npm_config_audit": "false", "npm_config_update_notifier": "false"}
 
 
 def test_first_workflow(any_cluster):
-    output = any_cluster.run("node", TOOLS / "typescript" / "lib" / "main.js", variables=any_cluster.variables(3))
+    output = any_cluster.run("node", EXAMPLE / "lib" / "main.js", variables=any_cluster.variables(3))
     assert "Hello, TypeScript!" in output
+
+
+def test_the_npm_package_serves_the_test_environments(tmp_path):
+    project = tmp_path / "project"
+    project.mkdir()
+    (project / "package.json").write_text("{}")
+    # Node.js also looks for modules in the directories above the project, and finds the SDK there.
+    (tmp_path / "node_modules").symlink_to(EXAMPLE / "node_modules")
+
+    def run(*command, **options):
+        return Offline().run(*command, cwd=project, **options)
+
+    # npm would take half a minute to compress the binary itself.
+    binary = tmp_path / "binary"
+    binary.write_text(f'#!/bin/sh\nexec "{PROGRAM}" "$@"\n')
+    run(ROOT / "scripts/deploy/npm/pack", binary, "1.2.3", project)
+    section = (ROOT / "docs/start/install.md").read_text().split("## npm package\n")[1]
+    assert run(PROGRAM, "version") in run("bash", "-ec", section.split("```sh\n")[1].split("```")[0])
+    assert "no-such-command" in run("npx", "bristlecone", "no-such-command", succeeds=False)
+
+    shutil.copy(Path(__file__).with_name("npm_package.ts"), project)
+    options = "--strict --skipLibCheck --target es2022 --module node16 --types node".split()
+    run(EXAMPLE / "node_modules/.bin/tsc", *options, "npm_package.ts")
+    output = run("node", "npm_package.js", EXAMPLE / "lib")
+    assert "Hello, createLocal!" in output and "Hello, createTimeSkipping!" in output
+
+    port = free_port()
+    command = [project / "node_modules/.bin/bristlecone", "start-dev", "--headless", "--port", port]
+    with Process(command, tmp_path / "server.log") as server:
+        eventually(lambda: is_listening(port), "the server listens")
+        server.terminate()
+        assert server.wait() == 0
+        assert not is_listening(port)

@@ -128,6 +128,15 @@ mod safeguards {
     }
 }
 
+mod service {
+    use super::*;
+
+    #[tier(ci, in_memory, needs(python_sdk, root))]
+    fn ci() {
+        run(&mut pytest("programs/test_service.py", "ci"));
+    }
+}
+
 mod standby {
     use super::*;
 

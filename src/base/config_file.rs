@@ -27,10 +27,12 @@ const BYTES_MAX: u64 = 8 << 20;
 /// the writer closes the pipe.
 ///
 /// # Errors
-/// The file cannot be read, is larger than 8 MiB, or is not UTF-8. The message does not name the path.
+/// The file cannot be read, is larger than 8 MiB, or is not UTF-8. The message does not begin with the path. If access
+/// is denied, it has the remedy.
 pub fn read_file(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    let file = File::open(path).map_err(|error| crate::permissions::explained(path, error))?;
+    file.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > BYTES_MAX {
         return Err(io::Error::new(
             io::ErrorKind::FileTooLarge,

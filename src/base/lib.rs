@@ -22,3 +22,5 @@ pub mod tls;
 pub mod token;
 pub mod traces;
 pub mod utf8;
+
+pub use bristlecone_storage::permissions;

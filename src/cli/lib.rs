@@ -51,6 +51,7 @@ mod signals;
 mod standby;
 mod start;
 mod start_dev;
+mod systemd;
 mod task_queue;
 mod version;
 mod visibility;

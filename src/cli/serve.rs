@@ -11,8 +11,8 @@ use bristlecone_node::server::{Error, Server, ServerInfo};
 use futures::FutureExt;
 use tokio::runtime::Runtime;
 
-use super::Outcome;
 use super::signals::Signals;
+use super::{Outcome, systemd};
 
 /// Creates a runtime with one worker thread per core, unless `TOKIO_WORKER_THREADS` overrides that.
 pub(super) fn runtime() -> anyhow::Result<Runtime> {
@@ -63,6 +63,7 @@ pub(super) async fn node(
     tokio::select! {
         biased;
         never = forward_signals(signals, &server) => match never {},
+        never = systemd::report(&server, signals) => match never {},
         ended = ended => outcome(ended),
         never = supervisor => never,
     }
@@ -81,6 +82,9 @@ async fn forward_signals(signals: &Signals, server: &Server) -> Infallible {
 }
 
 fn outcome(ended: Result<(), Error>) -> anyhow::Result<Outcome> {
+    if let Err(error) = &ended {
+        systemd::set_status(&error.to_string());
+    }
     match ended {
         Ok(()) | Err(Error::Removed) => {
             tracing::info!("stopped");

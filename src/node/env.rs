@@ -2,13 +2,15 @@
 //!
 //! Startup passes these parts to the node's components. The simulation supplies its own implementation of each.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
 use bristlecone_api::grpc::unjoined::StandbySlot;
 use bristlecone_backup::OwnerLog;
 use bristlecone_base::listen::FileBudget;
+use bristlecone_base::{permissions, platform};
 use bristlecone_engine::routing::new_id;
 use bristlecone_migrate::temporal::{Dialer, SystemDialer};
 use bristlecone_objects::Stores;
@@ -101,6 +103,7 @@ impl Env {
         // Check early: running out of file descriptors in the log or the store would stop the node later.
         FileBudget::current().check()?;
         let Some(dir) = &config.data_dir else { return Ok(None) };
+        refuse_root_in_foreign_directory(dir)?;
         DataDir::new(Arc::new(RealVfs), dir)?.check_stored_level(config.feature_levels())?;
         Ok(Some(Arc::from(RealVfs.lock(dir)?)))
     }
@@ -237,4 +240,22 @@ impl Env {
 /// Returns the data directory, or its substitute on the in-memory file system.
 fn root(config: &NodeConfig) -> PathBuf {
     config.data_dir.clone().unwrap_or_else(|| PathBuf::from("/memory"))
+}
+
+/// Fails if the node would fill another user's directory with files that only root can use.
+fn refuse_root_in_foreign_directory(dir: &Path) -> anyhow::Result<()> {
+    let Some(owner) = permissions::other_owner(dir) else {
+        return Ok(());
+    };
+    // Some network file systems and shared folders give every new file the same owner, whoever creates it.
+    let probe = platform::unnamed_file(dir).and_then(|file| file.metadata());
+    if probe.is_ok_and(|file| file.uid() == owner) {
+        return Ok(());
+    }
+    anyhow::bail!(
+        "cannot run as root in {0}: it belongs to {1}, who could not use the files that root creates. Start the node \
+         as that user, for example with `systemctl start bristlecone`. To run it as root, first run `chown -R 0 {0}`",
+        dir.display(),
+        permissions::describe_user(owner)
+    )
 }

@@ -124,7 +124,7 @@ pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Re
     let ports = Ports::open(&config, true, resources.health(), Arc::default(), resources.tasks()).await?;
     if !has_room {
         tracing::error!("the disk is full; waiting for space");
-        ports.report("waiting for free space, because its disk is full");
+        ports.report_waiting("the node is starting: waiting for free space, because its disk is full".to_string());
     }
     while !has_room {
         tokio::time::sleep(Duration::from_secs(1)).await;

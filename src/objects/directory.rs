@@ -5,9 +5,11 @@
 //!   the old object or the new one, and perhaps a staged file that a later write removes.
 //! - A conditional write makes a hard link instead of renaming. That fails if the name exists, also on NFS.
 //! - Symbolic links below the root are never followed, so other users of a shared volume cannot redirect a call.
-//! - Files and directories are accessible only to their owner.
+//! - Files and directories are accessible only to their owner. What root creates belongs to the owner of the directory
+//!   around it, so that a command under `sudo` leaves nothing that the node cannot use.
 //! - A file system that hangs, such as a lost NFS mount, holds a bounded number of threads.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::ops::Range;
@@ -16,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use bristlecone_base::permissions::{self, inherit_owner};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, linkat, mkdirat, openat, renameat, statat, unlinkat};
@@ -74,8 +77,11 @@ impl Directory {
         let Self { tree, threads } = self.clone();
         Box::pin(async move {
             let permit = threads.acquire_owned().await;
-            let outcome = FILE_THREADS.run(move || (work(&tree), permit).0).await;
-            outcome.map_err(|error| explain(&error))
+            let explained_work = move || {
+                let _permit = permit;
+                work(&tree).map_err(|error| explain(&tree.root, &error))
+            };
+            FILE_THREADS.run(explained_work).await
         })
     }
 
@@ -159,6 +165,7 @@ impl Tree {
         });
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let mut file = File::from(openat(&staging, staged, flags, Mode::RUSR | Mode::WUSR)?);
+        inherit_owner(&file, || staging.metadata());
         let written = file.write_all(body).and_then(|()| file.sync_all());
         // NFS does not remove the name of a file that is still open.
         drop(file);
@@ -249,7 +256,9 @@ impl Tree {
                     Ok(()) | Err(Errno::EXIST) => dir.sync_all()?,
                     Err(error) => return Err(error.into()),
                 }
-                open_entry(&dir, name, OFlags::DIRECTORY)
+                let child = open_entry(&dir, name, OFlags::DIRECTORY)?;
+                inherit_owner(&child, || dir.metadata());
+                Ok(child)
             })
     }
 }
@@ -280,6 +289,12 @@ fn create_root(path: &Path) -> io::Result<File> {
     match std::fs::DirBuilder::new().mode(0o700).create(path) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
         _ => parent.sync_all()?,
+    }
+    // The owner of the parent may have replaced the new directory with a link, whose target must keep its owner.
+    if let Some(name) = path.file_name().and_then(OsStr::to_str)
+        && let Ok(created) = open_entry(&parent, name, OFlags::DIRECTORY)
+    {
+        inherit_owner(&created, || parent.metadata());
     }
     File::open(path)
 }
@@ -397,13 +412,10 @@ fn if_exists<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-fn explain(error: &io::Error) -> Error {
+fn explain(root: &Path, error: &io::Error) -> Error {
     match Errno::from_io_error(error) {
         _ if error.kind() == ErrorKind::NotFound => no_such_object(),
-        Some(Errno::ACCESS | Errno::PERM | Errno::ROFS) => Error::Denied(format!(
-            "{error}; give user {} access to the directory (under systemd, also list it in ReadWritePaths)",
-            rustix::process::geteuid().as_raw()
-        )),
+        Some(Errno::ACCESS | Errno::PERM | Errno::ROFS) => Error::Denied(permissions::explain(root, error)),
         Some(Errno::NOTDIR | Errno::ISDIR | Errno::LOOP | Errno::NAMETOOLONG | Errno::XDEV) => Error::Invalid(format!(
             "{error}; the URI must name a directory, with no symbolic links or mount points below it"
         )),

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use crate::frame::Error;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bristlecone_base::permissions::explain;
 use ring::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Prk, Salt};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -49,7 +50,7 @@ impl Keys {
         let failed = |reason: String| Error::Key(format!("cannot use the key file {}: {reason}", path.display()));
         let mut text = Vec::new();
         let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut text));
-        if read.map_err(|error| failed(error.to_string()))? as u64 > FILE_BYTES_MAX {
+        if read.map_err(|error| failed(explain(path, &error)))? as u64 > FILE_BYTES_MAX {
             return Err(failed(format!("it is larger than {FILE_BYTES_MAX} bytes; {REMEDY}")));
         }
         Self::parse(&String::from_utf8_lossy(&text)).map_err(|error| failed(error.to_string()))

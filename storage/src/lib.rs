@@ -10,5 +10,6 @@
 
 pub mod fatal;
 pub mod log;
+pub mod permissions;
 pub mod state;
 pub mod vfs;

@@ -250,6 +250,8 @@ async fn reports_missing_permission() {
     for path in paths {
         set_mode(&path, 0);
         assert_fails(node, wrapped(wrapper, &node.command()), &path, "Permission denied").await;
+        let remedy = format!("with mode 000. Run `chmod u+rwX {}`", path.display());
+        assert!(node.log().contains(&remedy), "{remedy}: {}", node.log());
         set_mode(&path, 0o755);
     }
     start_dev(node).await;
@@ -291,6 +293,7 @@ async fn reports_read_only_file_system() {
     let wrapper = ["unshare", "--mount", "sh", "-c", script, data.to_str().expect("UTF-8")];
     assert_wrapper_works("root", &wrapper);
     assert_fails(node, wrapped(&wrapper, &node.command()), &data, "Read-only file system").await;
+    assert!(node.log().contains(&format!("`ReadWritePaths={}`", data.display())));
 }
 
 #[tier(ci, idle)]

@@ -53,6 +53,7 @@ pub struct Health {
     /// Why the node is not ready. The lock also serializes updates of `wants_clients`.
     unready_reason: Mutex<Option<String>>,
     has_been_ready: AtomicBool,
+    has_waited: AtomicBool,
     is_promotable: AtomicBool,
     /// Whether the local metadata has caught up with the cluster since this process started.
     caught_up: AtomicBool,
@@ -76,6 +77,7 @@ impl Default for Health {
             is_cluster_stopped: AtomicBool::new(false),
             unready_reason: Mutex::new(Some("the node is starting".to_string())),
             has_been_ready: AtomicBool::new(false),
+            has_waited: AtomicBool::new(false),
             is_promotable: AtomicBool::new(false),
             caught_up: AtomicBool::new(false),
             start_rejection: RwLock::default(),
@@ -115,6 +117,16 @@ impl Health {
     /// Returns why the node is not ready, or `None` if it is ready.
     pub fn unready_reason(&self) -> Option<String> {
         self.unready_reason.lock().clone()
+    }
+
+    /// Records that startup has to wait for other nodes or an operator.
+    pub fn mark_waiting(&self) {
+        self.has_waited.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether this start has had to wait for other nodes or an operator.
+    pub fn has_waited(&self) -> bool {
+        self.has_waited.load(Ordering::Relaxed)
     }
 
     /// Sets whether the cluster has stopped for a takeover. Subscribers learn of it at the next

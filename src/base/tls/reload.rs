@@ -267,12 +267,6 @@ fn read_text(path: &Path) -> anyhow::Result<Arc<str>> {
                     "{path} is not a text file; convert DER or PKCS#12 to PEM with `openssl x509`, `pkey` or `pkcs12`"
                 )
             }
-            ErrorKind::PermissionDenied => {
-                anyhow!(
-                    "cannot read {path}: {error}; make it readable by user {}",
-                    rustix::process::geteuid().as_raw()
-                )
-            }
             _ => anyhow!("cannot read {path}: {error}"),
         }
     })

@@ -114,6 +114,8 @@ async fn restore_point(
     let plan = repository.open_point(point).await?;
     let uncovered = args.uncovered_time(repository, point).await?;
     let _lock = target.vfs.lock(&args.data_dir)?;
+    // Hand the lock file over now, in case this process is killed.
+    target.hand_over()?;
     let options = args.options();
     if target.interrupted(&plan, options)?.is_some() {
         output::note(format_args!(
@@ -126,7 +128,9 @@ async fn restore_point(
     ))?;
     let outcome = restore::restore(target, open_store, repository, &plan, options, progress).await;
     bar.finish_and_clear();
+    let handed_over = target.hand_over();
     let summary = outcome.with_context(|| format!("cannot restore point {}", plan.name.id))?;
+    handed_over?;
     let warnings = warnings(&plan, summary, uncovered);
     match args.output {
         Output::Json => print_json(&args.to_json(&plan, summary, &warnings)),

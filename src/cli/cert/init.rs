@@ -84,6 +84,8 @@ fn instructions(args: &Args, server: &CertificateInfo) -> String {
             "Start a node on this machine",
             "--bootstrap-expect 1 --join 127.0.0.1:7234",
         )
+    } else if args.host.len() == 1 {
+        ("Start the node", "--bootstrap")
     } else {
         (
             "Start three nodes. Put their names in --join, and let each advertise its own name",

@@ -5,15 +5,15 @@
 //! Nothing here changes or locks the data directory, or binds the node's ports, so a node can run or start meanwhile.
 
 use std::ffi::OsString;
-use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow};
-use bristlecone_base::platform;
 use bristlecone_base::tls::reload::Files;
+use bristlecone_base::{permissions, platform};
 use bristlecone_config::Severity;
 use bristlecone_diagnostics::doctor::{self, Inspector, Profile};
 use bristlecone_node::server::settings::Settings;
@@ -149,11 +149,23 @@ fn data_directory(dir: &Path, supported: FeatureLevels, holder: Option<u32>) -> 
     )
 }
 
-/// Fails unless this user may write the directory and the node's entries in it, or create it.
+/// Fails unless this user may write the directory and the node's entries in it, or create it. Root may write
+/// everything, so for root this checks that the directory's owner can use the entries.
 fn require_writable(dir: &Path) -> anyhow::Result<()> {
     let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
     anyhow::ensure!(existing.is_dir(), "{} is not a directory", existing.display());
     let entries = ["LOCK", "log", "log.mark", "state"].map(|name| dir.join(name));
+    let belongs_to_root = |path: &&PathBuf| path.metadata().is_ok_and(|found| found.uid() == 0);
+    if let Some(owner) = permissions::other_owner(dir)
+        && let Some(path) = entries.iter().find(belongs_to_root)
+    {
+        anyhow::bail!(
+            "{} belongs to root, but the data directory to {}; run `chown -R {owner} {}`",
+            path.display(),
+            permissions::describe_user(owner),
+            dir.display()
+        );
+    }
     for path in entries
         .iter()
         .map(PathBuf::as_path)
@@ -161,7 +173,7 @@ fn require_writable(dir: &Path) -> anyhow::Result<()> {
         .chain([existing])
     {
         access(path, Access::WRITE_OK)
-            .map_err(io::Error::from)
+            .map_err(|error| permissions::explained(path, error.into()))
             .with_context(|| path.display().to_string())?;
     }
     Ok(())

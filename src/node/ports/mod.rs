@@ -160,6 +160,7 @@ impl Ports {
     /// Reports why the node has to wait for other nodes or an operator.
     pub fn report_waiting(&self, reason: String) {
         self.health.set_unready_reason(Some(reason));
+        self.health.mark_waiting();
         self.waiting.notify_one();
     }
 

@@ -178,6 +178,14 @@ impl Server {
         )
     }
 
+    /// Returns whether the node has done what it can do alone to become ready: it has started, or has had to wait for
+    /// other nodes or an operator.
+    #[doc(hidden)]
+    pub fn depends_on_others(&self) -> bool {
+        let progress = self.progress.borrow();
+        progress.running.is_some() || progress.health.has_waited()
+    }
+
     /// Begins a graceful stop. `cause` is for the log.
     #[doc(hidden)]
     pub fn request_stop(&self, cause: &'static str) {

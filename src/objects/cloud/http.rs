@@ -92,7 +92,9 @@ impl Connector {
                     settings.variable("AWS_CA_BUNDLE")
                 )
             };
-            let certificates = CertificateDer::pem_slice_iter(&std::fs::read(path).with_context(context)?)
+            let pem =
+                std::fs::read(path).map_err(|error| bristlecone_base::permissions::explained(path.as_ref(), error));
+            let certificates = CertificateDer::pem_slice_iter(&pem.with_context(context)?)
                 .filter_map(Result::ok)
                 .collect::<Vec<_>>();
             anyhow::ensure!(roots.add_parsable_certificates(certificates).0 > 0, context());

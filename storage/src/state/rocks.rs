@@ -803,7 +803,7 @@ impl Cursor for RocksCursor<'_> {
 }
 
 fn io_error(path: &Path, error: &io::Error) -> Error {
-    let text = format!("{}: {error}", path.display());
+    let text = format!("{}: {}", path.display(), crate::permissions::explain(path, error));
     if is_disk_full(error) {
         Error::Full(text)
     } else {

@@ -277,7 +277,10 @@ pub fn read_head(vfs: &dyn Vfs, path: &Path, bytes_max: usize) -> io::Result<Vec
 
 /// Adds the operation and path to an error's message, preserving its kind.
 fn failed<'a>(operation: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> io::Error + 'a {
-    move |error| io::Error::new(error.kind(), format!("cannot {operation} {}: {error}", path.display()))
+    move |error| {
+        let cause = crate::permissions::explain(path, &error);
+        io::Error::new(error.kind(), format!("cannot {operation} {}: {cause}", path.display()))
+    }
 }
 
 /// Fills all of `buffer` from `offset`.

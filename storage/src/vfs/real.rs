@@ -11,6 +11,7 @@ use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::Errno;
 
 use super::{DirLock, FileType, Open, Space, Vfs, VfsFile, failed};
+use crate::permissions::inherit_owner;
 
 /// The file that is locked in order to lock its directory.
 const LOCK_FILE: &str = "LOCK";
@@ -37,9 +38,11 @@ impl Vfs for RealVfs {
                 options.create_new(true);
             }
         }
-        Ok(Arc::new(RealFile(
-            open_regular(&options, path).map_err(failed("open", path))?,
-        )))
+        let file = open_regular(&options, path).map_err(failed("open", path))?;
+        if how == Open::CreateNew {
+            inherit_owner(&file, || path.with_file_name(".").metadata());
+        }
+        Ok(Arc::new(RealFile(file)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

@@ -231,13 +231,13 @@ fn cert_commands_write_private_files_that_strict_verifiers_accept() {
         );
         assert!(!printed.contains(certs.read(&name).trim()));
     }
-    let start = printed
-        .split_once("bristlecone start ")
-        .and_then(|(_, rest)| rest.split("\n\n").next());
-    assert_success(&run(
-        certs,
-        &format!("config validate {}", start.expect("a command line").replace('\\', "")),
-    ));
+    let for_one_host = assert_success(&run(certs, "cert init --dir one --host db.example.com"));
+    for (text, flag) in [(&printed, " --bootstrap-expect 3 "), (&for_one_host, " --bootstrap ")] {
+        let (_, rest) = text.split_once("bristlecone start ").expect("a command line");
+        let (start, _) = rest.split_once("\n\n").expect("a paragraph follows");
+        assert!(start.contains(flag), "{start}");
+        assert_success(&run(certs, &format!("config validate {}", start.replace('\\', ""))));
+    }
 
     assert_success(&run(
         certs,

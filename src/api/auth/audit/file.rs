@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::Context;
 use bristlecone_base::fair_queue::{FairQueue, Permit};
 use bristlecone_base::memory::Tenant;
-use bristlecone_base::platform;
+use bristlecone_base::{permissions, platform};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -82,7 +82,7 @@ struct Writer {
 
 impl AuditFile {
     pub fn open(path: &Path, bytes_max: Option<u64>, dropped: Arc<Dropped>) -> anyhow::Result<Self> {
-        let file = open(path).with_context(|| cannot_open(path))?;
+        let file = open(path).map_err(|error| cannot_open(path, error))?;
         _ = platform::reserve(&file, file.metadata()?.len(), RESERVE_BYTES);
         let rotate_at = bytes_max.map(|bytes| bytes / rotation::FILES);
         let writer = Writer {
@@ -119,7 +119,7 @@ impl AuditFile {
             Err(Errno::NOENT) => access(directory_of(path), Access::WRITE_OK),
             other => other,
         };
-        allowed.map_err(io::Error::from).with_context(|| cannot_open(path))
+        allowed.map_err(|error| cannot_open(path, error.into()))
     }
 
     pub fn append(&self, line: Line) {
@@ -322,9 +322,9 @@ fn directory_of(path: &Path) -> &Path {
         .unwrap_or(Path::new("."))
 }
 
-fn cannot_open(path: &Path) -> String {
-    format!(
+fn cannot_open(path: &Path, error: io::Error) -> anyhow::Error {
+    anyhow::Error::new(permissions::explained(path, error)).context(format!(
         "cannot open the audit log {}; its directory must exist and be writable",
         path.display()
-    )
+    ))
 }

@@ -240,6 +240,15 @@ impl Target<'_> {
         }))
     }
 
+    /// If root restores into another user's directory, gives that user the files of the restore. Call it while the
+    /// directory is locked, because a waiting node opens the files as soon as it gets the lock.
+    ///
+    /// # Errors
+    /// The owner of a file cannot be changed.
+    pub fn hand_over(&self) -> std::io::Result<()> {
+        bristlecone_base::permissions::hand_over(self.dir, &["LOCK", "restored", "state", STAGING_DIR])
+    }
+
     fn data_dir(&self) -> anyhow::Result<DataDir> {
         DataDir::new(Arc::clone(self.vfs), self.dir)
     }

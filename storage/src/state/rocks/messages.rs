@@ -1,7 +1,11 @@
 //! Interprets RocksDB's errors. Its C API has no error numbers, so this module, and no other, matches their text.
 
+use std::io;
+use std::path::Path;
+
 use rocksdb::ErrorKind;
 
+use crate::permissions;
 use crate::state::Error;
 
 /// How the C libraries describe `ENOSPC` and `EDQUOT`.
@@ -22,7 +26,13 @@ const ACCESS_ERRORS: [&str; 5] = [
 
 /// Converts an error of RocksDB.
 pub(super) fn classify(error: rocksdb::Error) -> Error {
-    classify_text(&error.kind(), error.into_string())
+    match classify_text(&error.kind(), error.into_string()) {
+        Error::Io(text) => match permission_remedy(&text) {
+            Some(remedy) => Error::Io(format!("{}; {remedy}", text.trim_end())),
+            None => Error::Io(text),
+        },
+        other => other,
+    }
 }
 
 /// Returns the data file that an error of RocksDB reports as missing.
@@ -47,6 +57,19 @@ pub(super) fn file_in(text: &str) -> Option<&str> {
         .clone()
         .find(data)
         .or_else(|| words.find(|word| word.contains("/MANIFEST-")))
+}
+
+/// Returns what to do about an error like "While open a file: PATH: Permission denied".
+fn permission_remedy(text: &str) -> Option<String> {
+    let causes = [
+        (": Permission denied", io::ErrorKind::PermissionDenied),
+        (": Read-only file system", io::ErrorKind::ReadOnlyFilesystem),
+    ];
+    causes.into_iter().find_map(|(cause, kind)| {
+        let (before, _) = text.split_once(cause)?;
+        let (_, path) = before.rsplit_once(": ")?;
+        permissions::remedy(Path::new(path), kind)
+    })
 }
 
 fn classify_text(kind: &ErrorKind, text: String) -> Error {

@@ -1,0 +1,128 @@
+"""A node as a system service: what it reports to systemd, and what root's commands leave in its directories."""
+
+import os
+import shutil
+import socket
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from harness import PROGRAM, TIMEOUT, Endpoint, Process, free_port, inherited_variables
+
+USER = 54321
+# The program and its libraries may be in a directory that only root can enter. The capability lets the user read them,
+# but it lets the user write nothing.
+AS_USER = ["setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups"]
+AS_USER += ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
+
+
+class Service(Endpoint):
+    """The directories of a node that runs as `USER`, and the socket on which systemd would listen."""
+
+    def __init__(self, directory):
+        self.directory = directory
+        self.data = self.new_directory("data")
+        self.address = f"127.0.0.1:{free_port()}"
+        self.command = [PROGRAM, "start", "--data-dir", self.data, "--listen", self.address]
+        self.command += ["--internal-listen", f"127.0.0.1:{free_port()}", "--http-port", free_port()]
+        self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self.socket.bind(str(directory / "notify"))
+        self.socket.settimeout(TIMEOUT)
+        (directory / "notify").chmod(0o666)
+
+    def variables(self):
+        return {"TEMPORAL_ADDRESS": self.address}
+
+    def new_directory(self, name):
+        path = self.directory / name
+        path.mkdir(mode=0o700)
+        os.chown(path, USER, USER)
+        return path
+
+    def start(self, *flags):
+        variables = inherited_variables() | {"NOTIFY_SOCKET": str(self.directory / "notify")}
+        return Process([*AS_USER, *self.command, *flags], self.directory / "node.log", env=variables)
+
+    def status_at(self, field):
+        """Reads notifications up to one with this field, and returns the last status."""
+        status = None
+        while True:
+            fields = self.socket.recv(65536).decode().splitlines()
+            status = next((line.removeprefix("STATUS=") for line in fields if line.startswith("STATUS=")), status)
+            if field in fields:
+                return status
+
+    def stop(self, node):
+        node.terminate()
+        assert self.status_at("STOPPING=1") == "stopping"
+        assert node.wait(TIMEOUT) == 0
+
+
+@pytest.fixture
+def service():
+    # Only root can enter pytest's own directories.
+    with tempfile.TemporaryDirectory() as directory:
+        os.chmod(directory, 0o755)
+        service = Service(Path(directory))
+        with service.socket:
+            yield service
+
+
+def not_the_users(directory):
+    return [path for path in [directory, *directory.rglob("*")] if path.lstat().st_uid != USER]
+
+
+def test_a_restore_by_root_leaves_directories_that_the_service_can_use(service):
+    backups = service.new_directory("backups")
+    refusal = service.run(*service.command, "--bootstrap", succeeds=False)
+    assert f"cannot run as root in {service.data}: it belongs to uid {USER}" in refusal
+    assert not list(service.data.iterdir())
+
+    with service.start("--bootstrap") as node:
+        assert service.status_at("READY=1") == "serving"
+        service.run(PROGRAM, "backup", "run", "--to", backups.as_uri())
+        service.stop(node)
+
+    recovered = backups / "recovered"
+    service.run(PROGRAM, "cluster", "recover", "--data-dir", service.data, "--to", recovered, "--confirm")
+    assert not_the_users(service.data) + not_the_users(backups) == []
+    shutil.rmtree(recovered)
+
+    shutil.rmtree(service.data)
+    service.new_directory("data")
+    restore = [PROGRAM, "backup", "restore", "--from", backups.as_uri(), "--data-dir", service.data]
+    # This restore fails when RocksDB writes its first large file.
+    failure = service.run("sh", "-c", 'trap "" XFSZ; ulimit -f 8; exec "$@"', "-", *restore, succeeds=False)
+    assert "cannot restore point" in failure
+    assert (service.data / "state").exists() and not_the_users(service.data) == []
+
+    secret = service.directory / "secret"
+    secret.touch()
+    link = service.data / "state" / ".link"
+    link.symlink_to(secret)
+    service.run(*restore)
+    assert secret.stat().st_uid == 0
+    link.unlink()
+    assert not_the_users(service.data) + not_the_users(backups) == []
+
+    os.chown(service.data / "LOCK", 0, 0)
+    remedy = f"`chown -R {USER} {service.data}`"
+    doctor = subprocess.run([PROGRAM, "doctor", "--data-dir", service.data, "-o=json"], capture_output=True, text=True)
+    assert remedy in doctor.stdout
+    with service.start("--bootstrap") as node:
+        assert node.wait(TIMEOUT) == 1
+        assert f"runs as uid {USER}, and {service.data}/LOCK belongs to root (uid 0) with mode" in node.output()
+        assert remedy in node.output()
+
+    os.chown(service.data / "LOCK", USER, USER)
+    with service.start("--bootstrap") as node:
+        assert service.status_at("READY=1") == "serving", "the failed start did not report readiness"
+        service.stop(node)
+
+
+def test_a_node_that_waits_for_others_does_not_block_the_boot(service):
+    with service.start() as node:
+        assert "belongs to no cluster yet" in service.status_at("READY=1")
+        service.stop(node)
