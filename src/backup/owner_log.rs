@@ -60,6 +60,22 @@ pub struct Owners {
     pub backed_up: Option<String>,
 }
 
+/// What earlier clusters have left in a backup destination.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Contents {
+    /// Neither a restore point nor an owner log.
+    Nothing,
+    /// An owner log, but no restore point.
+    OwnerLog,
+    /// Restore points.
+    Backups {
+        /// The last owner that has a point. If the log does not tell, the cluster with the newest point.
+        cluster_id: String,
+        /// The time of that cluster's newest point.
+        newest: UnixNanos,
+    },
+}
+
 /// Returns the entry after `known` that lets the cluster with this id run.
 pub fn run_entry(known: &Ownership, cluster_id: &str, now: UnixNanos) -> OwnerEntry {
     OwnerEntry {
@@ -132,6 +148,51 @@ impl OwnerLog {
             };
             let entry = self.read(&root, number).await?;
             Ok(Some(ownership::after(&ownership::initial("", uri, ""), &entry, "")))
+        })
+    }
+
+    /// Returns whether `uri` has a log, even one whose entries are invalid or need another key.
+    ///
+    /// # Errors
+    /// [`Error::Store`], or [`Error::Corrupt`] if the log is too long.
+    pub async fn exists_at(&self, uri: &str) -> Result<bool, Error> {
+        let root = self.open(uri)?;
+        Ok(!numbers(&root).await?.is_empty())
+    }
+
+    /// Returns what `uri` holds. It needs no key. A directory that does not exist holds nothing.
+    ///
+    /// # Errors
+    /// As for [`Repository::clusters`] and [`Self::exists_at`], or [`Error::OldName`].
+    pub fn contents_at<'a>(&'a self, uri: &'a str) -> BoxFuture<'a, Result<Contents, Error>> {
+        Box::pin(async move {
+            let root = self.open(uri)?;
+            let mut points = Vec::new();
+            for cluster_id in Repository::clusters(&root).await? {
+                let repository = self.repository(&root, &cluster_id);
+                match repository.find_point(&PointSelector::Latest).await {
+                    Ok(point) => points.push((cluster_id, point.time)),
+                    Err(Error::NoMatch(_)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+
+            let mut owner: Option<String> = None;
+            if points.len() > 1
+                && let Ok(Some(owners)) = self.owners_at(uri).await
+            {
+                owner = owners.backed_up;
+            }
+            let chosen = points
+                .into_iter()
+                .max_by_key(|(cluster_id, time)| (owner.as_ref() == Some(cluster_id), *time));
+            if let Some((cluster_id, newest)) = chosen {
+                return Ok(Contents::Backups { cluster_id, newest });
+            }
+            if self.exists_at(uri).await? {
+                return Ok(Contents::OwnerLog);
+            }
+            Ok(Contents::Nothing)
         })
     }
 

@@ -53,6 +53,11 @@ pub struct NodeConfig {
     pub auth: AuthOptions,
     /// The keys that encrypt backups; `None` leaves them unencrypted.
     pub backup_keys: Option<Keys>,
+    /// The file that `backup_keys` were read from.
+    pub backup_key_file: Option<PathBuf>,
+    /// Where the cluster's backups go. While it has backups, an empty node creates no cluster. `None` leaves the
+    /// destination to `backup schedule`.
+    pub backup_to: Option<BlobUri>,
     /// The API address (`host:port`) to advertise. If empty, the listen address is used.
     pub advertise: String,
     /// The internal address (`host:port`) to advertise. If empty, the listen address is used.
@@ -215,6 +220,8 @@ impl NodeConfig {
             peer_tls: None,
             auth: AuthOptions::default(),
             backup_keys: None,
+            backup_key_file: None,
+            backup_to: None,
             standby_of: None,
             advertise: String::new(),
             internal_advertise: String::new(),

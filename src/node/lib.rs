@@ -66,6 +66,7 @@ use bristlecone_engine::metadata::Meta;
 use bristlecone_engine::routing::NamespaceData;
 use bristlecone_transport::Peers;
 
+use self::membership::earlier_backups;
 use self::ports::Ports;
 use self::recovery::repair;
 
@@ -104,8 +105,9 @@ pub enum Ending {
 
 /// Starts a node on the operating system's network and disk. Unlike [`Env::system`] followed by [`start()`], this
 /// responds to probes while the state store opens, and waits for `cluster join` if the data directory is empty and the
-/// role is [`Role::Restart`]. Dropping the future abandons the start. Whatever the outcome, the node's tasks run until
-/// the caller releases `resources`.
+/// role is [`Role::Restart`]. With [`Role::Bootstrap`], it waits for a restore while [`NodeConfig::backup_to`] has
+/// backups. Dropping the future abandons the start. Whatever the outcome, the node's tasks run until the caller
+/// releases `resources`.
 ///
 /// # Errors
 /// As for [`Env::system`] and [`start()`].
@@ -130,6 +132,7 @@ pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Re
         tokio::time::sleep(Duration::from_secs(1)).await;
         has_room = disk.make_room_to_start();
     }
+    let lock = earlier_backups::wait_alone(&config, &ports, resources.tasks(), lock).await?;
     if is_empty && config.role == Role::Restart {
         config.role = Role::Join {
             seeds: vec![ports.wait_for_seed().await?],

@@ -3,6 +3,7 @@
 mod held;
 mod interrupted;
 mod live_source;
+mod setting;
 mod splits;
 
 use std::fs;

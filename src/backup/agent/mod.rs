@@ -10,6 +10,7 @@
 //! | `uploads.rs` | Stores log segments and chunks |
 //! | `retention.rs` | Keeps the log entries that are not stored yet |
 //! | `destination.rs` | Checks a destination from every member |
+//! | `setting.rs` | Compares the destination with this node's `--backup-to` |
 //! | `flush.rs` | Requests a last restore point when this node stops |
 //! | `status.rs` | Collects the members' reports, and derives warnings |
 //! | `ownership.rs` | Follows the owner log, which decides whether the cluster may run |
@@ -25,6 +26,7 @@ mod flush;
 mod ownership;
 mod positions;
 mod retention;
+mod setting;
 mod status;
 mod uploads;
 
@@ -77,6 +79,8 @@ pub struct BackupContext {
     pub blobs: Stores,
     /// The keys of `--backup-key-file`.
     pub keys: Option<Keys>,
+    /// The value of `--backup-to`.
+    pub backup_to: Option<BlobUri>,
     /// What restore points say about this node's keys and settings.
     pub setup: LocalSetup,
     /// The memory budget, to which uploads are charged.
@@ -102,6 +106,8 @@ pub struct BackupAgent {
     coordinator: Mutex<Option<CoordinatorReport>>,
     flush_requests: Notify,
     log_failure: Mutex<Option<LogFailure>>,
+    /// How the latest attempt to apply `--backup-to` has ended.
+    setting_outcome: Mutex<Option<Result<()>>>,
 }
 
 impl BackupAgent {
@@ -113,6 +119,7 @@ impl BackupAgent {
             coordinator: Mutex::default(),
             flush_requests: Notify::new(),
             log_failure: Mutex::default(),
+            setting_outcome: Mutex::default(),
         }
     }
 
@@ -249,6 +256,7 @@ impl BackupAgent {
                 .map(|group| self.unshipped_bytes(group))
                 .sum(),
             coordinator: self.coordinator.lock().clone(),
+            setting_problem: self.setting_problem().unwrap_or_default(),
         }
     }
 

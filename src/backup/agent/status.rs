@@ -31,7 +31,7 @@ impl BackupAgent {
     /// Returns the state of backups as this node sees it. It needs no quorum, and takes at most [`STATUS_WAIT_MAX`].
     pub async fn status(&self) -> BackupStatusResponse {
         let state = (*self.ctx.meta.view().backup).clone();
-        let nodes = if state.target.is_some() {
+        let nodes = if state.target.is_some() || self.ctx.backup_to.is_some() {
             self.reports().await
         } else {
             BTreeMap::new()
@@ -51,6 +51,12 @@ impl BackupAgent {
         }
         let is_failing = warnings.iter().any(|found| found.kind() == Kind::Failing);
         warnings.extend(self.ownership_warnings(is_failing));
+        for (node, report) in &nodes {
+            if !report.setting_problem.is_empty() {
+                let text = format!("backup failing: node {node} {}", report.setting_problem);
+                warnings.push(warning(Kind::Failing, text));
+            }
+        }
         BackupStatusResponse {
             state: Some(state),
             nodes,

@@ -26,6 +26,8 @@ pub(super) enum Command {
     /// if this command is interrupted.
     Run(run::Args),
     /// Show the backup schedule, or replace it with the given flags.
+    ///
+    /// If the node has --backup-to, the flags change only the parts of the schedule that they name.
     Schedule(schedule::Args),
     /// Show what can be restored, the progress of a running backup, and any problems.
     Status(Target),

@@ -12,7 +12,8 @@
 //! 3. each candidate reports that its own seeds lead to exactly these candidates (`seed_answers.rs`);
 //! 4. no member of another cluster calls the candidates (`second_cluster.rs`), which happens if they were members of
 //!    that cluster and have all lost their disks;
-//! 5. the first candidate by name has made, and then collected from all others, a durable *promise* (`applicant.rs`).
+//! 5. they were restored, or `--backup-to` has no backups of an earlier cluster (`earlier_backups.rs`);
+//! 6. the first candidate by name has made, and then collected from all others, a durable *promise* (`applicant.rs`).
 //!
 //! That candidate, the *founder*, then builds the cluster's initial state (`founding.rs`). The other candidates receive
 //! that state in the response to their next join request. A promise is an agreement to create a cluster with exactly
@@ -46,6 +47,7 @@ use bristlecone_transport::PeerError;
 
 use self::seed_answers::{Answer, SeedAnswers};
 use super::bootstrap::Newcomer;
+use super::earlier_backups::EarlierBackups;
 use super::joins::JoinHandler;
 use super::restored_start;
 use super::second_cluster::{self, LISTEN_TIME, LISTENING};
@@ -80,9 +82,18 @@ pub(crate) async fn run(
     let applicant = Arc::new(Applicant::new(node, key, restored)?);
     joins.set_applicant(&applicant);
     node.ports.report("asking the seeds for the cluster");
+    let earlier_backups = match restored {
+        Some(_) => None,
+        None => EarlierBackups::new(
+            node.config,
+            node.env.owner_log(node.config),
+            Arc::clone(&node.env.clock),
+        ),
+    };
     let mut discovery = Discovery {
         node,
         applicant,
+        earlier_backups,
         started: Instant::now(),
         logged: None,
         silent_since: None,
@@ -100,6 +111,8 @@ pub(crate) async fn run(
 struct Discovery<'a> {
     node: Newcomer<'a>,
     applicant: Arc<Applicant>,
+    /// `None` if backups cannot keep this node from creating a cluster.
+    earlier_backups: Option<EarlierBackups<'a>>,
     started: Instant,
     logged: Option<Instant>,
     /// When a seed first said that the member with this node's name is silent. Cleared if a seed says that the member
@@ -198,7 +211,14 @@ impl Discovery<'_> {
     /// Returns the first members if this node must create the cluster now, and otherwise the reason to wait.
     async fn agree(&mut self, settings: BootstrapSettings, answers: &SeedAnswers) -> Result<Vec<Candidate>, String> {
         let me = &self.applicant.candidate;
-        let candidates = answers.candidates(me, settings);
+        let mut candidates = answers.candidates(me, settings);
+        // A node that reaches no candidates makes no promise, so this also stops a founder without `--backup-to`.
+        if candidates.is_ok()
+            && let Some(backups) = &mut self.earlier_backups
+            && let Some(reason) = backups.obstacle().await
+        {
+            candidates = Err(reason);
+        }
         self.applicant
             .set_reached(candidates.as_deref().unwrap_or_default())
             .await;

@@ -13,12 +13,14 @@
 //! | `namespaces` | Creates the initial namespaces, and those in `--namespaces` |
 //! | `restored_start` | The additional steps for a data directory that was restored from a backup |
 //! | `second_cluster` | Stops a member that has lost its disk from creating another cluster |
+//! | `earlier_backups` | Stops empty nodes from creating a cluster while `--backup-to` has backups |
 //! | `copy_check` | Stops a process that runs on a copy of a member's disk |
 //! | `feature_level` | Stops a version that is too old for the cluster from using the data directory |
 
 pub(crate) mod bootstrap;
 pub(crate) mod copy_check;
 pub(crate) mod discovery;
+pub(crate) mod earlier_backups;
 pub(crate) mod feature_level;
 pub(crate) mod founding;
 pub(crate) mod joins;

@@ -70,6 +70,12 @@ impl ServerBuilder {
         self.with(|settings| settings.data_dir = Some(dir.into()))
     }
 
+    /// Backs up continuously to an absolute path, or a URI such as `s3://bucket/path`. While there are backups in that
+    /// location, a node with an empty data directory waits for a restore instead of creating a cluster.
+    pub fn backup_to(self, location: impl ToString) -> Self {
+        self.with(|settings| settings.backup_to = Some(location.to_string()))
+    }
+
     /// Sets where namespaces archive to unless they name a URI, such as `s3://bucket/path`.
     pub fn archival_uri(self, uri: impl ToString) -> Self {
         self.with(|settings| settings.archival_uri = Some(uri.to_string()))

@@ -20,7 +20,7 @@ use bristlecone_base::platform::host_name;
 use bristlecone_base::tls::{ClientAuth, TlsOptions, TlsVersion};
 use bristlecone_base::traces::{Protocol, TraceOptions};
 use bristlecone_config as config;
-use bristlecone_objects::Keys;
+use bristlecone_objects::{BlobUri, Keys};
 use bristlecone_proto::FeatureLevels;
 use bristlecone_proto::time::{Units, parse_duration};
 use serde::{Deserialize, Serialize};
@@ -247,6 +247,11 @@ pub struct Settings {
     /// authorization on, and is reloaded when it changes.
     #[arg(long, env = "BRISTLECONE_ADMIN_KEY_FILE", value_name = "FILE")]
     pub(super) admin_key_file: Option<PathBuf>,
+    /// Back up continuously to this absolute path, or s3://, gs:// or az:// URI, and keep 7 days unless `backup
+    /// schedule` says otherwise. Give every node the same value. A node with an empty data directory creates no cluster
+    /// while there are backups in that location.
+    #[arg(long, env = "BRISTLECONE_BACKUP_TO", value_name = "PATH_OR_URI")]
+    pub(super) backup_to: Option<String>,
     /// File with the keys that encrypt backups, from `backup generate-key`. Give every node the same file, and keep a
     /// copy elsewhere. It is read at startup [default: backups are not encrypted].
     #[arg(long, env = "BRISTLECONE_BACKUP_KEY_FILE", value_name = "FILE")]
@@ -441,7 +446,7 @@ impl Settings {
             test_shards replication_factor join replace_after locality namespaces http_port no_http ui_port ui_ip
             ui_public_path ui_codec_endpoint ui_codec_auth headless metrics_port otlp_endpoint otlp_protocol
             otlp_sample_ratio standby_of container secrets_dir shared_secrets tls_hosts
-            first_namespaces default_set
+            first_namespaces default_set backup_to
             otlp_spans_per_second otlp_service_name otlp_headers_file otlp_ca otlp_cert otlp_key auth_config
             admin_key_file backup_key_file archival_uri archival_allow archival_default archival_key_file memory_limit
             shutdown_delay feature_level_max join_token join_token_file peer_cert peer_key peer_ca peer_name log_level
@@ -548,6 +553,7 @@ impl Settings {
         let tracing = self.trace_options()?;
         let role = membership::role(&self)?;
         let standby_of = membership::standby_of(&self, &role)?;
+        let backup_to = self.backup_destination()?;
         let peer_tls = self.peer_tls_options()?;
         let mut settings = config::Settings::default();
         for texts in [&self.default_set, &self.set] {
@@ -617,6 +623,8 @@ impl Settings {
                 .transpose()
                 .context("--backup-key-file")?,
             first_namespaces,
+            backup_key_file: self.backup_key_file,
+            backup_to,
             namespaces,
             metrics_listen: self.metrics_port.map(|port| SocketAddr::new(listen.ip(), port)),
             metrics_insecure: self.metrics_insecure.unwrap_or(false),
@@ -636,6 +644,22 @@ impl Settings {
             is_embedded: false,
             source: None,
         })
+    }
+
+    /// Returns `--backup-to`. An empty value counts as unset, so that a variable can override the file.
+    fn backup_destination(&self) -> anyhow::Result<Option<BlobUri>> {
+        let Some(text) = self.backup_to.as_deref().filter(|text| !text.is_empty()) else {
+            return Ok(None);
+        };
+        ensure!(
+            self.has_data_dir(),
+            "--backup-to needs a data directory, because backups cannot be restored into memory"
+        );
+        ensure!(
+            text.starts_with('/') || text.contains("://"),
+            "--backup-to: a directory needs an absolute path, such as /var/backups/bristlecone"
+        );
+        Ok(Some(text.parse::<BlobUri>().context("--backup-to")?))
     }
 
     /// Returns the address of the HTTP port. The default port applies only next to the API's default port, because

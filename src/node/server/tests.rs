@@ -350,6 +350,11 @@ async fn rejects_what_the_command_line_rejects() {
         (memory().internal_listen("192.0.2.1:7234"), "--insecure"),
         (memory().memory_limit(1 << 20), "at least 256 MiB"),
         (memory().set("limit.maxIDLength", "x"), "not a whole number"),
+        (memory().backup_to("s3://bucket/backups"), "needs a data directory"),
+        (
+            Server::builder().data_dir(dir.path()).backup_to("backups"),
+            "needs an absolute path",
+        ),
         (memory().shards(0), "1 to 1024 shards"),
         (memory().config_file(file), "tracing subscriber"),
     ];

@@ -6,9 +6,11 @@
 //! | `takeover` | Checks that no other cluster has replaced this one, before anything is served |
 //! | `wiring` | Constructs the components and connects them to each other |
 //! | `token_keys` | Loads the keys that sign task tokens, and keeps them up to date |
+//! | `backup_setting` | Makes `--backup-to` the cluster's backup destination |
 //! | `profile` | Describes the startup settings for `bristlecone doctor` |
 //! | `restart_check` | Keeps checking that the node's files would let it start again |
 
+mod backup_setting;
 mod profile;
 mod restart_check;
 mod start;

@@ -153,6 +153,7 @@ impl NodeConfig {
             None => shared(name, OFF),
         };
         vec![
+            locations("backup-to", self.backup_to.as_slice()),
             key_file("backup-key-file", self.backup_keys.as_ref()),
             key_file("archival-key-file", self.archival.keys.as_ref()),
             locations("archival-uri", self.archival.default_uri.as_slice()),

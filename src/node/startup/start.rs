@@ -33,6 +33,7 @@ use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use super::backup_setting::BackupSetting;
 use super::{restart_check, takeover, token_keys, wiring};
 use crate::membership::joins::{Gatekeeper, JoinHandler};
 use crate::membership::second_cluster::Callers;
@@ -545,6 +546,18 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
     }
     repair::remove_replacement(&env)?;
     standby::finish(&config, &env)?;
+
+    if let Some(uri) = backup.setting() {
+        let setting = BackupSetting {
+            uri,
+            node_name: reconciler.control.node().name.clone(),
+            meta: meta.clone(),
+            backup: Arc::clone(&backup),
+            admin: admin.clone(),
+            guard: Arc::clone(&ports.guard),
+        };
+        env.tasks.spawn(setting.apply());
+    }
 
     let (listeners, collector) = ports.finish_startup();
     let http_address = listeners.as_ref().and_then(Listeners::http_address);

@@ -314,6 +314,7 @@ fn backup_agent(config: &NodeConfig, env: &Env, base: &Foundation, clients: &Cli
         store: clients.store.clone(),
         blobs: env.blobs.clone(),
         keys: config.backup_keys.clone(),
+        backup_to: config.backup_to.clone(),
         setup: config.setup(),
         observer: base.observer.clone(),
         data: clients.namespace_data.clone(),

@@ -138,6 +138,7 @@ pub(crate) use rotate_ca::rotate_ca;
 pub(crate) use rotate_token_key::rotate_token_key;
 pub(crate) use run_backup::run_backup;
 pub(crate) use schedule_backup::schedule_backup;
+pub use schedule_backup::schedule_backup_to;
 pub(crate) use split_shard::split_shard;
 pub use standby::promoted_cluster;
 pub(crate) use standby::{clone_standby, standby_status};

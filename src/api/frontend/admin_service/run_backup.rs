@@ -13,6 +13,7 @@ pub(crate) async fn run_backup(
     request: RunBackupRequest,
     deadline: Instant,
 ) -> Result<RunBackupResponse> {
+    admin.backup.check_against_setting(&request.destination)?;
     let (target, notes) = admin
         .backup
         .check_destination(&request.destination, Purpose::Run, deadline)

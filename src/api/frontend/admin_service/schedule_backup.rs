@@ -1,5 +1,8 @@
 //! `ScheduleBackup` replaces the backup schedule, or turns backups off. The owner log follows the backups to a new
 //! destination, and stays where it is if they are turned off.
+//!
+//! A node with `--backup-to` keeps the backups on and in that place. There, a request changes only the parts of the
+//! schedule that it names.
 
 use std::time::Duration;
 
@@ -14,11 +17,14 @@ use bristlecone_proto::backup::{RequestRun, Schedule, SetSchedule, Target, chang
 use bristlecone_proto::record::Ownership;
 use bristlecone_proto::reply;
 use bristlecone_proto::time::{duration, duration_nanos};
+use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 
 use super::{Admin, Result};
 
 const EVERY_SECONDS_DEFAULT: u64 = 24 * 3_600;
+/// How long `--backup-to` keeps backups, unless the cluster has a schedule.
+const SETTING_KEEP_SECONDS: u64 = 7 * 24 * 3_600;
 /// A hundred years.
 const SECONDS_MAX: u64 = 36_500 * 24 * 3_600;
 /// Limits on counting the restore points that a new schedule would delete. Continuous backup stores this many points in
@@ -29,6 +35,18 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 const LAST_POINT_WAIT: Duration = Duration::from_secs(3);
 /// How long `--without-bucket` tries to tell the store that it leaves.
 const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Sends scheduled backups to `uri`, this node's `--backup-to`. Returns notes for the operator.
+///
+/// # Errors
+/// As for `ScheduleBackup`.
+pub fn schedule_backup_to(admin: &Admin, uri: String, deadline: Instant) -> BoxFuture<'_, Result<Vec<String>>> {
+    let request = ScheduleBackupRequest {
+        destination: uri,
+        ..ScheduleBackupRequest::default()
+    };
+    Box::pin(async move { Ok(schedule_backup(admin, request, deadline).await?.notes) })
+}
 
 pub(crate) async fn schedule_backup(
     admin: &Admin,
@@ -107,9 +125,21 @@ async fn replace(
         {
             return Err(reply::invalid_argument("--off cannot be combined with other settings"));
         }
+        if let Some(setting) = admin.backup.setting() {
+            return Err(reply::failed_precondition(format!(
+                "cannot turn backups off: this node has --backup-to {setting}, and would turn them on at its next \
+                 start. First remove that setting from every node, and restart them"
+            )));
+        }
         (SetSchedule::default(), Vec::new())
     } else {
-        let schedule = schedule_of(&request)?;
+        let schedule = if admin.backup.setting().is_some() {
+            admin.meta.catch_up().await?;
+            admin.backup.check_against_setting(&request.destination)?;
+            amended(schedule_of_setting(&admin.meta.view())?, &request)?
+        } else {
+            schedule_of(&request)?
+        };
         let prunes = schedule.keep.is_some() && !request.force;
         let (target, mut notes) = admin
             .backup
@@ -216,6 +246,13 @@ fn refuse_losses(admin: &Admin, schedule: Schedule, loss: Option<&str>) -> Resul
     if losses.is_empty() {
         return Ok(());
     }
+    if let Some(setting) = admin.backup.setting() {
+        return Err(reply::failed_precondition(format!(
+            "the new schedule would {}\nNothing was changed. Run `bristlecone backup schedule --to {setting}` with a \
+             longer --keep, or with --force if this is intended",
+            losses.join(", and ")
+        )));
+    }
     Err(reply::failed_precondition(format!(
         "the flags replace the whole schedule, and the new one would {}\nNothing was changed; pass --force if this is \
          intended",
@@ -273,6 +310,35 @@ async fn loss_of_points(admin: &Admin, target: &Target, schedule: Schedule) -> R
             }),
         },
     )
+}
+
+/// Returns the schedule that `--backup-to` stands for: the cluster's own, that of its source, or else the default.
+fn schedule_of_setting(view: &MetaView) -> Result<Schedule> {
+    let inherited = view.backup.inherited.as_ref().and_then(|source| source.schedule);
+    if let Some(existing) = view.backup.schedule.or(inherited) {
+        return Ok(existing);
+    }
+    schedule_of(&ScheduleBackupRequest {
+        continuous: true,
+        keep_seconds: SETTING_KEEP_SECONDS,
+        ..ScheduleBackupRequest::default()
+    })
+}
+
+/// Returns `current` with the parts that `request` names.
+fn amended(current: Schedule, request: &ScheduleBackupRequest) -> Result<Schedule> {
+    let given = schedule_of(request)?;
+    Ok(Schedule {
+        every: if request.every_seconds == 0 {
+            current.every
+        } else {
+            given.every
+        },
+        continuous: given.continuous || current.continuous,
+        keep: given.keep.or(current.keep),
+        full_every: given.full_every.or(current.full_every),
+        verify_every: given.verify_every.or(current.verify_every),
+    })
 }
 
 fn schedule_of(request: &ScheduleBackupRequest) -> Result<Schedule> {

@@ -155,6 +155,8 @@ routes! {
         permission: ClusterAdmin, audit: Always, response: Actual, quota: Exempt, priority: Completion;
     REPLACE_NODE = "bristlecone.node", "ReplaceNode", Entrance::Peer;
         permission: ClusterAdmin, audit: Always, response: Actual, quota: Exempt, priority: Completion;
+    APPLY_BACKUP_SETTING = "bristlecone.node", "ApplyBackupSetting", Entrance::Peer;
+        permission: ClusterAdmin, audit: Always, response: Actual, quota: Exempt, priority: Completion;
 }
 
 impl Route {
