@@ -42,6 +42,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let settings = args.settings()?;
     logging::init(settings.log_level(), settings.log_format())?;
     environment::log_service_links::<Args>();
+    settings.log_container_variables();
     let source = StartSettings::new(args.given(), args.config, &settings, validate);
     let config = NodeConfig {
         source: Some(Arc::new(source)),

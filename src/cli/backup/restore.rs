@@ -19,6 +19,7 @@ use serde_json::json;
 use super::source::{Source, byte_progress, describe_origin, point_or_newest};
 use crate::Outcome;
 use crate::cluster::Output;
+use crate::local_node::LocalNode;
 use crate::output::{self, print_json, print_line};
 
 /// Continuous backup leaves at most this much time between points.
@@ -306,6 +307,9 @@ impl Args {
                  --join ADDRESSES",
                 point.id
             ),
+            None if LocalNode::load(&self.data_dir).is_ok() => {
+                "If the node is waiting for this restore, it now starts by itself. Otherwise start it.".to_string()
+            }
             None => format!(
                 "Start the node, and join others to it with empty directories:\n     bristlecone start \
                  --data-dir {dir} --bootstrap\n     Or restore --point {} on each first member, and start them with \

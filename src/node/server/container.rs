@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use super::auto_setup;
 use super::settings::Settings;
 
 /// The data directory of the image and of the systemd unit.
@@ -21,17 +22,26 @@ impl Settings {
         if self.container != Some(true) {
             return Ok(self);
         }
-        Ok(self.or_container_defaults())
+        Ok(self
+            .or(auto_setup::read_environment()?.settings)
+            .or_container_defaults())
+    }
+
+    /// With `--container`, logs which of auto-setup's variables are applied, and which are not.
+    pub fn log_container_variables(&self) {
+        if self.container == Some(true)
+            && let Ok(variables) = auto_setup::read_environment()
+        {
+            variables.log();
+        }
     }
 
     fn or_container_defaults(self) -> Self {
         let data_dir = self.data_dir.as_deref().unwrap_or(Path::new(PACKAGED_DATA_DIR));
-        let mut defaults = Self {
-            data_dir: Some(data_dir.to_path_buf()),
-            listen: Some(LISTEN.to_string()),
-            ui_port: Some(UI_PORT),
-            ..Self::default()
-        };
+        let mut defaults = Self::default();
+        defaults.data_dir = Some(data_dir.to_path_buf());
+        defaults.listen = Some(LISTEN.to_string());
+        defaults.ui_port = Some(UI_PORT);
         if self.join.is_none() && self.bootstrap_expect.is_none() {
             defaults.bootstrap = Some(true);
         }

@@ -96,9 +96,9 @@ mod tests {
 
     #[test]
     fn this_systems_errors_for_a_full_disk_and_an_exhausted_quota_are_recognized() {
-        let is_space = |error: &std::io::Error| crate::fatal::is_disk_full(error);
+        let is_space = |error: &io::Error| crate::fatal::is_disk_full(error);
         let errors: Vec<_> = (1..200)
-            .map(std::io::Error::from_raw_os_error)
+            .map(io::Error::from_raw_os_error)
             .filter(is_space)
             .collect();
         assert_eq!(errors.len(), 2);
