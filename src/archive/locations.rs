@@ -15,12 +15,14 @@
 //!
 //! Likewise, a node without a key keeps its runs once any node of the cluster has archived with one.
 
+use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::members::{Responses, ask_members, name_nodes};
 use bristlecone_base::memory::Tenant;
+use bristlecone_base::platform::mounts::Verdict;
 use bristlecone_engine::routing::errors::{reason_of, unavailable};
 use bristlecone_engine::routing::{Result, Router, new_id};
 use bristlecone_machine::ArchiveParts;
@@ -29,8 +31,8 @@ use bristlecone_objects::{BlobUri, Keys, Scheme, Store, Stores};
 use bristlecone_proto::entity::Rejection;
 use bristlecone_proto::node::{CheckArchive, Done, request, response};
 use bristlecone_proto::reply;
-use bristlecone_runtime::Entropy;
 use bristlecone_runtime::retry::RetryPolicy;
+use bristlecone_runtime::{Entropy, tick};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -43,6 +45,10 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between attempts to reach the default URI after a start.
 const PROBE_RETRY: RetryPolicy = RetryPolicy::constant("archive_probe", Duration::from_secs(5));
+/// How often a node judges the storage of the directories that are in use.
+const JUDGE_INTERVAL: Duration = Duration::from_secs(60);
+/// The most directories that are judged each time.
+const JUDGED_MAX: usize = 64;
 const MISSING_KEY: &str =
     "this cluster encrypts its archives, but the node has no key; restart it with --archival-key-file";
 const MARKER_TEXT: &[u8] = b"Bristlecone nodes archive this namespace only to a directory that has this file.\n";
@@ -74,6 +80,8 @@ pub struct ArchiveLocations {
     entropy: Arc<dyn Entropy>,
     /// Why the configured default URI cannot be used; empty if it can.
     problem: Mutex<String>,
+    /// Why a directory that is in use cannot last; empty if nothing is known against any.
+    storage_problem: Mutex<String>,
 }
 
 impl ArchiveLocations {
@@ -95,6 +103,7 @@ impl ArchiveLocations {
             router,
             entropy,
             problem: Mutex::default(),
+            storage_problem: Mutex::default(),
         }
     }
 
@@ -119,6 +128,54 @@ impl ArchiveLocations {
             return error.to_string();
         }
         self.problem.lock().clone()
+    }
+
+    /// Returns why a directory that namespaces archive to cannot last, or an empty string if no problem is known.
+    pub fn storage_problem(&self) -> String {
+        self.storage_problem.lock().clone()
+    }
+
+    /// Keeps [`Self::storage_problem`] current. Runs until the node stops.
+    pub async fn watch_storage(self: Arc<Self>) {
+        loop {
+            let mut problem = String::new();
+            for uri in self.directories_in_use() {
+                if let Some(text) = self.judge_storage(&uri).await.problem() {
+                    problem = format!("{uri} {text}");
+                    break;
+                }
+            }
+            *self.storage_problem.lock() = problem;
+            tick(JUDGE_INTERVAL).await;
+        }
+    }
+
+    fn directories_in_use(&self) -> Vec<BlobUri> {
+        let view = self.router.meta();
+        let uris: BTreeSet<&String> = view
+            .namespaces()
+            .filter(|entry| entry.for_machine.archives.any())
+            .flat_map(|entry| {
+                [
+                    &entry.record.history_archival_uri,
+                    &entry.record.visibility_archival_uri,
+                ]
+            })
+            .collect();
+        uris.into_iter()
+            .filter_map(|uri| uri.parse::<BlobUri>().ok())
+            .filter(|uri| uri.scheme() == Scheme::File)
+            .take(JUDGED_MAX)
+            .collect()
+    }
+
+    /// Judges whether the objects at `uri` can last. A store that fails is left to the checks of access.
+    async fn judge_storage(&self, uri: &BlobUri) -> Verdict {
+        let Ok(store) = self.stores.open(uri) else {
+            return Verdict::Fine;
+        };
+        let verdict = store.judge_storage(self.data_dir.as_deref()).await;
+        verdict.unwrap_or(Verdict::Fine)
     }
 
     /// Checks that this node would not archive in the clear by mistake.
@@ -152,21 +209,14 @@ impl ArchiveLocations {
     /// marker.
     ///
     /// # Errors
-    /// - `INVALID_ARGUMENT`: the URI is not allowed.
+    /// - `INVALID_ARGUMENT`: the URI is not allowed, or is a directory that cannot last.
     /// - `FAILED_PRECONDITION`: a node cannot use the URI. That includes an outage of the store, because clients would
     ///   retry `UNAVAILABLE` until they time out, and never show the reason.
     /// - `UNAVAILABLE`: no majority of the members responds.
     pub async fn prepare(&self, uri: &BlobUri, namespace_id: &str, deadline: Instant) -> Result<()> {
         self.options.check_allowed(uri, self.default_uri())?;
-        if self
-            .data_dir
-            .as_deref()
-            .is_some_and(|data_dir| is_in_directory(uri, data_dir))
-        {
-            return Err(reply::invalid_argument(format!(
-                "archival URI {uri} is inside the data directory, which is erased when a node is replaced; choose \
-                 a location outside it"
-            )));
+        if let Verdict::Refuse(text) = self.judge_storage(uri).await {
+            return Err(reply::invalid_argument(format!("archival URI {uri} {text}")));
         }
         let prepare = async {
             let store = self.probe(uri).await.map_err(unusable)?;

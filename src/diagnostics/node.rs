@@ -308,6 +308,7 @@ impl ClusterControl {
             api_address: info.api_address.clone(),
             internal_address: info.internal_address.clone(),
             archival_problem: self.archives.problem(),
+            archive_storage_problem: self.archives.storage_problem(),
             disk_bytes: disk.size(),
             memory_limit_bytes: memory.as_ref().map_or(0, |memory| memory.plan.limit as u64),
             is_under_memory_pressure: memory.as_ref().is_some_and(|memory| memory.is_under_pressure()),

@@ -10,6 +10,7 @@ use anyhow::Context;
 use bristlecone_api::grpc::unjoined::StandbySlot;
 use bristlecone_backup::OwnerLog;
 use bristlecone_base::listen::FileBudget;
+use bristlecone_base::platform::mounts;
 use bristlecone_base::{permissions, platform};
 use bristlecone_engine::routing::new_id;
 use bristlecone_migrate::temporal::{Dialer, SystemDialer};
@@ -126,6 +127,9 @@ impl Env {
                 let data = DataDir::new(Arc::clone(&vfs), dir)?;
                 // Reject a directory with foreign contents before creating anything in it.
                 data.prepare(&config.role, &new_id(&SystemEntropy))?;
+                if let Some(flaw) = mounts::impermanence(dir) {
+                    tracing::warn!(dir = %dir.display(), "the data directory {}", flaw.describe());
+                }
                 let files = RocksFiles {
                     dir: data.state(),
                     options: options(RocksOptions::server()),

@@ -3,8 +3,10 @@
 
 use std::fmt::Debug;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::LazyLock;
 
+use bristlecone_base::platform::mounts::Verdict;
 use bristlecone_runtime::BlockingPool;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -52,6 +54,11 @@ pub(super) trait Backend: Debug + Send + Sync + 'static {
     /// Returns the names of the directories in `prefix` that hold objects, in any order. May stop once it has more than
     /// [`DIRS_MAX`].
     fn list_dirs<'a>(&'a self, prefix: &'a str) -> Attempt<'a, Vec<String>>;
+
+    /// Judges whether the objects can last as long as the data in `data_dir`. Only a real directory can fail that.
+    fn judge_storage(&self, _data_dir: Option<PathBuf>) -> Attempt<'_, Verdict> {
+        Box::pin(std::future::ready(Ok(Verdict::Fine)))
+    }
 
     /// Returns a number that no other process uses at the same time.
     fn unique_number(&self) -> u64 {

@@ -19,6 +19,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use bristlecone_base::permissions::{self, inherit_owner};
+use bristlecone_base::platform::mounts::{Verdict, judge_copies};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, linkat, mkdirat, openat, renameat, statat, unlinkat};
@@ -125,6 +126,10 @@ impl Backend for Directory {
             });
             Ok(Download { bytes, body })
         })
+    }
+
+    fn judge_storage(&self, data_dir: Option<PathBuf>) -> Attempt<'_, Verdict> {
+        self.run(move |tree| Ok(judge_copies(&tree.root, data_dir.as_deref())))
     }
 
     fn delete<'a>(&'a self, path: &'a str) -> Attempt<'a, ()> {

@@ -5,11 +5,13 @@
 mod create;
 
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::fair_queue::FairQueue;
 use bristlecone_base::memory::Tenant;
+use bristlecone_base::platform::mounts::Verdict;
 use bristlecone_runtime::UnixNanos;
 use bristlecone_runtime::retry::RetryPolicy;
 use bytes::Bytes;
@@ -35,6 +37,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const BYTES_PER_SECOND_MIN: u64 = 128 << 10;
 /// Timeout of a whole [`Store::probe`] or [`Store::check_create`]. It is short, because an operator is waiting.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout of [`Store::judge_storage`], which only resolves paths.
+const JUDGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// These retries cover a dropped connection or a throttled request, but not an outage. An attempt that has timed out is
 /// not retried.
 const RETRY: RetryPolicy =
@@ -136,6 +140,16 @@ impl Store {
             outage_retry: self.outage_retry.or_else(|| Some(Arc::new(retry))),
             ..self
         }
+    }
+
+    /// Judges whether the objects can last as long as the data in `data_dir`, which is `None` for a node that keeps its
+    /// data in memory. Writes nothing. A bucket and a simulated store are always fine.
+    ///
+    /// # Errors
+    /// `Unavailable` if the file system hangs.
+    pub fn judge_storage(&self, data_dir: Option<&Path>) -> BoxFuture<'_, Result<Verdict, Error>> {
+        let verdict = self.backend.judge_storage(data_dir.map(Path::to_path_buf));
+        Box::pin(within(JUDGE_TIMEOUT, verdict))
     }
 
     /// Creates or replaces an object, atomically and durably.

@@ -1,4 +1,5 @@
-//! Parses and compares the URIs of object stores, such as `s3://BUCKET/PATH`.
+//! Parses and compares the URIs of object stores, such as `s3://BUCKET/PATH`. An absolute path stands for its `file://`
+//! URI, and is taken literally: `%`, `?` and `#` are ordinary characters in it.
 //!
 //! # Contract
 //! A URI is reduced to one canonical form when it is parsed, and both the check against allowed locations
@@ -71,10 +72,54 @@ impl BlobUri {
     /// # Errors
     /// The path is relative, is not UTF-8, or contains `..`.
     pub fn from_directory(path: &Path) -> Result<Self, Error> {
-        Url::from_file_path(path)
-            .map_err(|()| invalid("a directory needs an absolute path"))?
-            .as_str()
-            .parse()
+        let url = Url::from_file_path(path).map_err(|()| invalid("a directory needs an absolute path"))?;
+        Self::from_uri(url.as_str())
+    }
+
+    /// Parses a URI. Unlike [`str::parse`], it rejects a plain path, as Temporal's API does.
+    ///
+    /// # Errors
+    /// `Invalid`, with the reason.
+    pub fn from_uri(text: &str) -> Result<Self, Error> {
+        let url = parse_url(text)?;
+        let path = object_store::path::Path::from_url_path(url.path())
+            .map_err(|_| invalid("the path has an empty segment, '.', '..' or a control character"))?;
+        let host = url.host_str().unwrap_or_default();
+        let mut path = path.as_ref();
+        let (scheme, bucket, account) = match (url.scheme(), url.username(), azure_account(host)) {
+            ("s3", "", _) => (Scheme::S3, host, None),
+            ("gs", "", _) => (Scheme::Gcs, host, None),
+            ("file", "", _) if host.is_empty() => (Scheme::File, "", None),
+            ("file", ..) => {
+                return Err(invalid(
+                    "a directory needs an absolute path, so write three slashes: file:///PATH",
+                ));
+            }
+            ("az" | "azure" | "abfs" | "abfss", "", None) => (Scheme::Azure, host, None),
+            ("az" | "azure" | "abfs" | "abfss", container, Some(account)) => (Scheme::Azure, container, Some(account)),
+            ("https", "", Some(account)) => {
+                let (container, rest) = path.split_once('/').unwrap_or((path, ""));
+                path = rest;
+                (Scheme::Azure, container, Some(account))
+            }
+            (_, "", _) => return Err(invalid(FORMS)),
+            _ => return Err(has_credentials()),
+        };
+        let prefix = super::key::dir_prefix(path);
+        let mut uri = Self {
+            scheme,
+            bucket: bucket.to_string(),
+            prefix,
+            options: BTreeMap::new(),
+        };
+        uri.check_bucket()?;
+        if let Some(account) = account {
+            uri.set_option("account", account)?;
+        }
+        for (name, value) in url.query_pairs() {
+            uri.set_option(&name, &value)?;
+        }
+        Ok(uri)
     }
 
     /// Returns the kind of store.
@@ -188,45 +233,15 @@ impl FromStr for BlobUri {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let url = parse_url(text)?;
-        let path = object_store::path::Path::from_url_path(url.path())
-            .map_err(|_| invalid("the path has an empty segment, '.', '..' or a control character"))?;
-        let host = url.host_str().unwrap_or_default();
-        let mut path = path.as_ref();
-        let (scheme, bucket, account) = match (url.scheme(), url.username(), azure_account(host)) {
-            ("s3", "", _) => (Scheme::S3, host, None),
-            ("gs", "", _) => (Scheme::Gcs, host, None),
-            ("file", "", _) if host.is_empty() => (Scheme::File, "", None),
-            ("file", ..) => {
-                return Err(invalid(
-                    "a directory needs an absolute path, so write three slashes: file:///PATH",
-                ));
-            }
-            ("az" | "azure" | "abfs" | "abfss", "", None) => (Scheme::Azure, host, None),
-            ("az" | "azure" | "abfs" | "abfss", container, Some(account)) => (Scheme::Azure, container, Some(account)),
-            ("https", "", Some(account)) => {
-                let (container, rest) = path.split_once('/').unwrap_or((path, ""));
-                path = rest;
-                (Scheme::Azure, container, Some(account))
-            }
-            (_, "", _) => return Err(invalid(FORMS)),
-            _ => return Err(has_credentials()),
-        };
-        let prefix = super::key::dir_prefix(path);
-        let mut uri = Self {
-            scheme,
-            bucket: bucket.to_string(),
-            prefix,
-            options: BTreeMap::new(),
-        };
-        uri.check_bucket()?;
-        if let Some(account) = account {
-            uri.set_option("account", account)?;
+        if text.starts_with('/') {
+            return Self::from_directory(Path::new(text));
         }
-        for (name, value) in url.query_pairs() {
-            uri.set_option(&name, &value)?;
+        if !text.contains("://") {
+            return Err(invalid(&format!(
+                "a directory needs an absolute path, which starts with '/'; otherwise {FORMS}"
+            )));
         }
-        Ok(uri)
+        Self::from_uri(text)
     }
 }
 

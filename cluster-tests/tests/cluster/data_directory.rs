@@ -71,7 +71,7 @@ async fn assert_fails(node: &mut Node, command: Command, path: &Path, cause: &st
 }
 
 /// Returns a command that runs `command` under `wrapper`.
-fn wrapped(wrapper: &[&str], command: &Command) -> Command {
+pub(super) fn wrapped(wrapper: &[&str], command: &Command) -> Command {
     let mut outer = Command::new(wrapper[0]);
     outer
         .args(&wrapper[1..])
@@ -80,7 +80,7 @@ fn wrapped(wrapper: &[&str], command: &Command) -> Command {
     outer
 }
 
-fn assert_wrapper_works(need: &str, wrapper: &[&str]) {
+pub(super) fn assert_wrapper_works(need: &str, wrapper: &[&str]) {
     needs::assert_declared(need);
     let output = wrapped(wrapper, &Command::new("true")).output();
     assert!(

@@ -9,6 +9,7 @@ mod at_rest;
 mod authentication;
 mod authorization;
 mod backup;
+mod backup_directories;
 mod batch;
 mod bench;
 mod bootstrap;

@@ -74,13 +74,15 @@ async fn assert_clean_exit(node: &mut Node) {
 
 /// Asserts that no node has ever logged an error, or a warning other than those that a busy machine can cause.
 fn assert_no_warnings(cluster: &mut Cluster) {
-    const CAUSED_BY_THE_MACHINE: [&str; 6] = [
+    const CAUSED_BY_THE_MACHINE: [&str; 7] = [
         "timeout",
         "timed out",
         "stalled",
         "wall clock",
         "memory pressure",
         "limit on open files",
+        // The temporary directory may be in memory, or in a container's layer.
+        "the data directory is ",
     ];
     let is_tolerated = |line: &str| CAUSED_BY_THE_MACHINE.iter().any(|text| line.contains(text));
     for number in cluster.numbers() {

@@ -124,9 +124,9 @@ impl Setting {
     }
 }
 
+/// Parses a namespace's archival URI. A plain path is rejected, as in Temporal.
 pub(super) fn parse(uri: &str) -> Result<BlobUri> {
-    uri.parse()
-        .map_err(|error: bristlecone_objects::Error| reply::invalid_argument(error.to_string()))
+    BlobUri::from_uri(uri).map_err(|error| reply::invalid_argument(error.to_string()))
 }
 
 #[cfg(test)]
@@ -150,6 +150,7 @@ mod tests {
                 Some((Disabled, "s3://a", true)),
             ),
             ((Disabled, ""), (Disabled, "nonsense"), None),
+            ((Disabled, ""), (Enabled, "/srv/archive"), None),
             ((Disabled, "s3://a"), (Enabled, ""), Some((Enabled, "s3://a", true))),
             (
                 (Enabled, "s3://a"),

@@ -465,7 +465,7 @@ fn is_setting(key: &str) -> bool {
 /// may be malformed.
 fn without_credentials(location: &str) -> String {
     // The URI of an object store cannot hold a secret, and its query selects the server.
-    if location.parse::<BlobUri>().is_ok() {
+    if BlobUri::from_uri(location).is_ok() {
         return location.to_owned();
     }
 

@@ -93,6 +93,10 @@ impl Archiver {
                 .ctx
                 .tasks
                 .spawn(Arc::clone(&archiver.locations).probe_default());
+            archiver
+                .ctx
+                .tasks
+                .spawn(Arc::clone(&archiver.locations).watch_storage());
 
             while let Some(due_runs) = epochs.recv().await {
                 let Some(shard) = archiver.shards.get(due_runs.group_id) else {

@@ -6,11 +6,15 @@
 //! A member that is down only causes a note to the operator, because a degraded cluster needs its backups most. The
 //! same applies to a member that has lost access to the destination that is already in use. A store without
 //! atomic conditional writes also causes only a note, because takeovers need them, and backups do not.
+//!
+//! A new directory that cannot last is refused before anything is written to it. Members that do not have the directory
+//! that is already in use (`directory.rs`) write nothing, and do not count against those that have it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bristlecone_base::members::{Responses, ask_members};
+use bristlecone_base::members::{Responses, ask_members, name_nodes};
+use bristlecone_base::platform::mounts::Verdict;
 use bristlecone_engine::routing::Result;
 use bristlecone_engine::routing::errors::unavailable;
 use bristlecone_objects as objects;
@@ -45,6 +49,14 @@ pub enum Purpose {
     },
 }
 
+/// The result of a node's successful check of a destination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Probed {
+    Usable,
+    /// The destination is a directory, and this node does not find the cluster's backups in it.
+    Outsider,
+}
+
 /// The members' access to a destination.
 #[derive(Debug, Default)]
 pub struct Access {
@@ -52,8 +64,10 @@ pub struct Access {
     pub able: BTreeMap<u64, NodeReport>,
     /// The members that cannot, each with a reason that names the member.
     pub unable: BTreeMap<u64, Rejection>,
+    /// The reports of the members that do not find the cluster's backups in the current directory.
+    pub outsiders: BTreeMap<u64, NodeReport>,
     /// Why the other members did not respond.
-    silent: Vec<String>,
+    pub silent: BTreeMap<u64, String>,
     /// Why this node may not delete objects.
     cannot_delete: Option<objects::Error>,
 }
@@ -63,8 +77,8 @@ impl BackupAgent {
     ///
     /// # Errors
     /// - `INVALID_ARGUMENT`: the URI is malformed or missing.
-    /// - `FAILED_PRECONDITION`: a member cannot use the destination, the members have different keys, or the feature
-    ///   level is too low.
+    /// - `FAILED_PRECONDITION`: a member cannot use the destination, it is a directory that cannot last, the members
+    ///   have different keys, or the feature level is too low.
     /// - `UNAVAILABLE`: the metadata has no leader, or the check timed out.
     pub fn check_destination<'a>(
         &'a self,
@@ -97,6 +111,16 @@ impl BackupAgent {
             }
 
             let is_current = view.backup.target.as_ref().is_some_and(|current| current.uri == uri);
+            let storage_note = match self.judge_storage(&uri).await {
+                Verdict::Fine => None,
+                Verdict::Refuse(text) if !is_current => {
+                    return Err(reply::failed_precondition(format!(
+                        "cannot back up there: {uri} {text}"
+                    )));
+                }
+                Verdict::Note(text) | Verdict::Warn(text) | Verdict::Refuse(text) => Some(format!("{uri} {text}")),
+            };
+
             let rescheduled = if is_current && purpose != Purpose::Run {
                 view.backup.target.as_ref()
             } else {
@@ -104,8 +128,7 @@ impl BackupAgent {
             };
             let limit = || rescheduled.map_or(deadline, |_| deadline.min(Instant::now() + RESCHEDULE_CHECK_TIMEOUT));
             let access = match self.probe_members(&uri, limit()).await {
-                // The empty name checks the members without a probe object for them to find.
-                Err(_) if is_current => self.check_access(&uri, "", limit()).await,
+                Err(_) if is_current => self.check_members_separately(&uri, limit()).await,
                 access => access?,
             };
             if let Some(current) = rescheduled
@@ -120,7 +143,17 @@ impl BackupAgent {
             }
 
             let mut notes = access.accept(is_current, purpose == Purpose::Schedule { prunes: true })?;
-            let reports = access.able;
+            let is_outsider = access.outsiders.contains_key(&self.ctx.me);
+            if is_outsider && !access.able.is_empty() && purpose == (Purpose::Schedule { prunes: true }) {
+                return Err(reply::failed_precondition(format!(
+                    "this node does not have the backups in {uri}, so it cannot tell what --keep would delete; send \
+                     the command to {}",
+                    name_nodes(access.able.keys())
+                )));
+            }
+            notes.extend(storage_note);
+            let mut reports = access.able;
+            reports.extend(access.outsiders);
             let key_id = reports.values().next().map(current_key).unwrap_or_default().to_string();
             if reports.values().any(|report| current_key(report) != key_id) {
                 return Err(reply::failed_precondition(format!(
@@ -129,7 +162,7 @@ impl BackupAgent {
                 )));
             }
             notes.extend(key_id.is_empty().then(|| UNENCRYPTED.to_string()));
-            if purpose != Purpose::Run {
+            if purpose != Purpose::Run && !is_outsider {
                 notes.extend(self.check_conditional_writes(&uri, limit()).await);
             }
             if let Some(former) = &view.backup.target
@@ -143,6 +176,22 @@ impl BackupAgent {
             }
             Ok((Target { uri, key_id }, notes))
         })
+    }
+
+    /// Checks which members can use the current destination, without a probe object for them to find.
+    async fn check_members_separately(&self, uri: &str, deadline: Instant) -> Access {
+        let access = self.check_access(uri, "", deadline).await;
+        let are_all_outsiders = access.able.is_empty() && access.unable.is_empty() && access.silent.is_empty();
+        if !are_all_outsiders {
+            return access;
+        }
+
+        // The directory is new, emptied or unmounted everywhere, so what matters is whether it can be written.
+        let probe = ProbeDestination {
+            uri: uri.to_string(),
+            ..ProbeDestination::default()
+        };
+        self.ask_to_probe(probe, deadline).await
     }
 
     /// Returns a note for the operator unless the store passes the test that takeovers rely on. Backups do not need it.
@@ -182,13 +231,20 @@ impl BackupAgent {
     }
 
     /// Checks that this node can use a destination, and that it is the same one that the caller wrote to.
-    pub(super) async fn probe(&self, probe: &ProbeDestination) -> Result<()> {
+    pub(super) async fn probe(&self, probe: &ProbeDestination) -> Result<Probed> {
         let store = self.open_store(&probe.uri)?;
+        if !probe.directory_marker.is_empty() {
+            match store.get(&probe.directory_marker).await {
+                Ok(_) => {}
+                Err(objects::Error::NotFound(_)) => return Ok(Probed::Outsider),
+                Err(error) => return Err(unusable(error)),
+            }
+        }
         if probe.marker.is_empty() {
-            return store.probe().await.map_err(unusable);
+            return store.probe().await.map(|()| Probed::Usable).map_err(unusable);
         }
         match store.get(&probe.marker).await {
-            Ok(_) => store.probe().await.map_err(unusable),
+            Ok(_) => store.probe().await.map(|()| Probed::Usable).map_err(unusable),
             Err(objects::Error::NotFound(_)) => Err(reply::failed_precondition(format!(
                 "it does not see the files that another node writes to {}. Every node stores a part of each backup, so \
                  {}",
@@ -214,13 +270,14 @@ impl BackupAgent {
         // Probe the store before writing the marker, because some servers report a write to a missing bucket as a
         // permission error.
         let write = async {
-            store.probe().await?;
-            store.put(&marker, Bytes::from_static(b"probe")).await
+            if !self.expected_marker(uri).is_empty() {
+                self.require_directory(uri).await.map_err(unusable)?;
+            }
+            store.probe().await.map_err(unusable)?;
+            store.put(&marker, Bytes::from_static(b"probe")).await.map_err(unusable)
         };
         let written = timeout_at(deadline, write).await;
-        written
-            .map_err(|_| unavailable(&format!("{uri} did not respond in time")))?
-            .map_err(unusable)?;
+        written.map_err(|_| unavailable(&format!("{uri} did not respond in time")))??;
         let access = self.check_access(uri, &marker, deadline).await;
         let cannot_delete = match timeout_at(deadline, store.delete(&marker)).await {
             Ok(Ok(()) | Err(objects::Error::Unavailable(_))) | Err(_) => None,
@@ -234,16 +291,26 @@ impl BackupAgent {
 
     /// Checks which members can use a destination, and see the object `marker` in it unless that is empty.
     pub async fn check_access(&self, uri: &str, marker: &str, deadline: Instant) -> Access {
-        let probe = call::Kind::ProbeDestination(ProbeDestination {
+        let probe = ProbeDestination {
             uri: uri.to_string(),
             marker: marker.to_string(),
-        });
+            directory_marker: self.expected_marker(uri),
+        };
+        self.ask_to_probe(probe, deadline).await
+    }
+
+    /// Sends `probe` to every member.
+    pub(super) async fn ask_to_probe(&self, probe: ProbeDestination, deadline: Instant) -> Access {
+        let probe = call::Kind::ProbeDestination(probe);
         let Responses { by_node, silent } =
             ask_members(self.members(), |node| self.ask(node, probe.clone(), deadline)).await;
 
         let mut access = Access::default();
         for (node, reply) in by_node {
             match reply.report.required("Reply.report") {
+                Ok(report) if reply.is_outsider => {
+                    access.outsiders.insert(node, report);
+                }
                 Ok(report) => {
                     access.able.insert(node, report);
                 }
@@ -255,7 +322,7 @@ impl BackupAgent {
         }
         for (node, rejection) in silent {
             if rejection.code == reply::code::UNAVAILABLE && node != self.ctx.me {
-                access.silent.push(rejection.message);
+                access.silent.insert(node, rejection.message);
             } else {
                 access.unable.insert(node, rejection);
             }
@@ -280,7 +347,7 @@ impl Access {
         }
         let silent = self
             .silent
-            .iter()
+            .values()
             .map(|reason| format!("the destination was not checked from {reason}"));
         let unable = self
             .unable
@@ -299,6 +366,6 @@ impl Access {
     }
 }
 
-fn unusable(error: objects::Error) -> Rejection {
+fn unusable(error: impl std::fmt::Display) -> Rejection {
     reply::failed_precondition(format!("cannot use the backup destination: {error}"))
 }

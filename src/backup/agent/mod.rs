@@ -11,6 +11,7 @@
 //! | `retention.rs` | Keeps the log entries that are not stored yet |
 //! | `destination.rs` | Checks a destination from every member |
 //! | `setting.rs` | Compares the destination with this node's `--backup-to` |
+//! | `directory.rs` | Keeps a node from using a directory that is not the cluster's, and reports one that cannot last |
 //! | `flush.rs` | Requests a last restore point when this node stops |
 //! | `status.rs` | Collects the members' reports, and derives warnings |
 //! | `ownership.rs` | Follows the owner log, which decides whether the cluster may run |
@@ -21,6 +22,7 @@
 //! does not have this key writes nothing.
 
 mod destination;
+mod directory;
 mod drain;
 mod flush;
 mod ownership;
@@ -30,6 +32,7 @@ mod setting;
 mod status;
 mod uploads;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bristlecone_proto::Required;
@@ -43,7 +46,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
+pub(crate) use self::destination::Access;
 pub use self::destination::Purpose;
+pub(crate) use self::directory::is_directory;
 pub use self::status::{current_as_of, restorable};
 use bristlecone_base::memory::Budget;
 use bristlecone_base::node_health::Disk;
@@ -54,6 +59,7 @@ use bristlecone_engine::routing::{LocalStore, NamespaceData, Result};
 use bristlecone_objects::{BlobUri, Keys, Store, Stores};
 use bristlecone_transport::Peers;
 
+use self::destination::Probed;
 use self::ownership::LogFailure;
 use self::uploads::Limits;
 use crate::{LocalSetup, Repository};
@@ -77,6 +83,8 @@ pub struct BackupContext {
     pub store: LocalStore,
     /// Opens object stores.
     pub blobs: Stores,
+    /// This node's data directory, or `None` if it keeps its data in memory.
+    pub data_dir: Option<PathBuf>,
     /// The keys of `--backup-key-file`.
     pub keys: Option<Keys>,
     /// The value of `--backup-to`.
@@ -108,6 +116,8 @@ pub struct BackupAgent {
     log_failure: Mutex<Option<LogFailure>>,
     /// How the latest attempt to apply `--backup-to` has ended.
     setting_outcome: Mutex<Option<Result<()>>>,
+    /// Why the destination cannot last on this node, or an empty string.
+    storage_problem: Mutex<String>,
 }
 
 impl BackupAgent {
@@ -120,6 +130,7 @@ impl BackupAgent {
             flush_requests: Notify::new(),
             log_failure: Mutex::default(),
             setting_outcome: Mutex::default(),
+            storage_problem: Mutex::default(),
         }
     }
 
@@ -189,6 +200,17 @@ impl BackupAgent {
         ))
     }
 
+    /// Like [`Self::repository`], for a caller that writes, or that draws conclusions from missing objects.
+    ///
+    /// # Errors
+    /// Also `FAILED_PRECONDITION` if the target is a directory, and this node does not have it.
+    pub(crate) async fn own_repository(&self, target: &Target) -> Result<Repository> {
+        let repository = self.repository(target)?;
+        let checked = self.require_directory(&target.uri).await;
+        checked.map_err(|error| reply::failed_precondition(error.to_string()))?;
+        Ok(repository)
+    }
+
     /// Opens another cluster's backups, with all of this node's keys.
     ///
     /// # Errors
@@ -229,7 +251,7 @@ impl BackupAgent {
             call::Kind::ShipLog(ship) => reply.shipped = Some(self.ship_log(ship).await?),
             call::Kind::CopyChunk(copy) => reply.copied = Some(self.copy_chunk(copy).await?),
             call::Kind::ProbeDestination(probe) => {
-                self.probe(&probe).await?;
+                reply.is_outsider = self.probe(&probe).await? == Probed::Outsider;
                 reply.report = Some(self.report());
             }
             call::Kind::Flush(_) => self.serve_flush().await?,
@@ -257,6 +279,7 @@ impl BackupAgent {
                 .sum(),
             coordinator: self.coordinator.lock().clone(),
             setting_problem: self.setting_problem().unwrap_or_default(),
+            storage_problem: self.storage_problem.lock().clone(),
         }
     }
 

@@ -99,8 +99,9 @@ impl BackupAgent {
     /// Appends `entry` after `known` unless its number is taken, and adds the winner to this node's view.
     ///
     /// # Errors
-    /// As for [`OwnerLog::append`].
+    /// As for [`OwnerLog::append`] and [`Self::check_not_held_elsewhere`].
     pub async fn append_entry(&self, known: &Ownership, entry: OwnerEntry) -> std::result::Result<Ownership, Error> {
+        self.check_not_held_elsewhere(&known.uri).await?;
         let view = self.ctx.meta.view();
         let after = self.owner_log().append(known, entry, &view.cluster.cluster_id).await?;
         self.ctx.observer.see_ownership(after.clone());
@@ -226,6 +227,12 @@ impl BackupAgent {
         let has_key = self.ctx.keys.is_some();
         let view = self.ctx.meta.view();
         let cluster_id = &view.cluster.cluster_id;
+        // The nodes that have the directory follow the log, and tell this one what they find.
+        if let Some(known) = view.ownership()
+            && self.is_known_outsider(&known.uri).await
+        {
+            return Ok(());
+        }
         let reading = self.read_owner_log().await;
         let is_stored = reading.as_ref().is_ok_and(|is_stored| *is_stored);
         let Some(work) = upkeep(&view, is_stored, has_key) else {
@@ -249,7 +256,15 @@ impl BackupAgent {
 
         let outcome = match unreadable {
             Some(error) => Err(error),
-            None => self.carry_out(known, cluster_id, work.clone()).await,
+            None if is_stored || matches!(work, Upkeep::Begin(_)) => {
+                self.carry_out(known, cluster_id, work.clone()).await
+            }
+            // A directory without the newest entry may not be the cluster's. The work is then left to other nodes.
+            None => match self.require_directory(&known.uri).await {
+                Ok(()) => self.carry_out(known, cluster_id, work.clone()).await,
+                Err(Error::Refused(_)) => Ok(()),
+                Err(error) => Err(error),
+            },
         };
         let Err(error) = outcome else { return Ok(()) };
         match after_failure(known, &work, &error, is_stored) {

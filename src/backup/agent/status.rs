@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use bristlecone_base::members::ask_members;
+use bristlecone_base::members::{ask_members, name_nodes};
 use bristlecone_config::BackupSettings;
-use bristlecone_engine::metadata::backup::{restorable_periods, verify_interval};
+use bristlecone_engine::metadata::backup::{directory_holders, restorable_periods, verify_interval};
 use bristlecone_proto::admin::backup_warning::Kind;
 use bristlecone_proto::admin::{BackupStatusResponse, BackupWarning};
 use bristlecone_proto::backup::{Call, Damage, Describe, NodeReport, State, call};
@@ -230,6 +230,15 @@ fn missing(state: &State, nodes: &BTreeMap<u64, NodeReport>) -> Option<String> {
     ))
 }
 
+/// Describes why the destination cannot last, if a node says so.
+fn not_durable(nodes: &BTreeMap<u64, NodeReport>) -> Option<String> {
+    let (node, report) = nodes.iter().find(|(_, report)| !report.storage_problem.is_empty())?;
+    Some(format!(
+        "backup not durable: on node {node}, {}",
+        report.storage_problem
+    ))
+}
+
 /// Returns the id of the key that a node would encrypt new backups with, or an empty string.
 pub(super) fn current_key(report: &NodeReport) -> &str {
     report.key_ids.first().map_or("", String::as_str)
@@ -267,6 +276,17 @@ fn warnings(
     warnings.extend(damage.into_iter().map(|text| warning(Kind::Damaged, text)));
     warnings.extend(verification_overdue(state, now).map(|text| warning(Kind::Unverified, text)));
     warnings.extend(foreign_point_warning(state, now).map(|text| warning(Kind::Shared, text)));
+    warnings.extend(not_durable(nodes).map(|text| warning(Kind::NotDurable, text)));
+    let holders = directory_holders(state);
+    if !holders.is_empty() {
+        let text = format!(
+            "backup not shared: {} exists only on {}, on which all backups therefore depend; back up to an object \
+             store, or to storage that every node mounts",
+            target.uri,
+            name_nodes(holders.iter())
+        );
+        warnings.push(warning(Kind::NotShared, text));
+    }
 
     for failure in coordinators().flat_map(|report| &report.failures) {
         let since = failure.since.as_ref().map_or(now, nanos);

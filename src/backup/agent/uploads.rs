@@ -108,7 +108,7 @@ impl BackupAgent {
             up_to,
             writer,
         } = call;
-        let repository = self.repository(&target.required("ShipLog.target")?)?;
+        let repository = self.own_repository(&target.required("ShipLog.target")?).await?;
         let group = self.replica(group_id)?;
         let first_index = after.saturating_add(1);
         group.wait_applied(first_index, APPLY_TIMEOUT).await.map_err(failure)?;
@@ -153,7 +153,7 @@ impl BackupAgent {
             group_id,
             progress,
         } = call;
-        let repository = self.repository(&target.required("CopyChunk.target")?)?;
+        let repository = self.own_repository(&target.required("CopyChunk.target")?).await?;
         let progress = progress.required("CopyChunk.progress")?;
         // A restore replays the log only after `start`, so no chunk may be older than that. Wait until this replica has
         // applied it.

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::leader_reports::replicas;
 use super::{Attempt, Session, Step, UPLOAD_TIMEOUT};
+use crate::agent::{Access, is_directory};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// While something fails, the members are checked once in this many point intervals.
@@ -26,6 +27,8 @@ pub(super) struct FailedUploaders {
     /// The nodes that failed the last check. They are not asked, because on such a node the URI may lead to a different
     /// store, where a restore would not find the uploads.
     excluded: BTreeSet<u64>,
+    /// The nodes that passed the last check.
+    confirmed: BTreeSet<u64>,
 }
 
 impl Session<'_> {
@@ -38,11 +41,25 @@ impl Session<'_> {
                 .lock()
                 .keys()
                 .any(|step| !matches!(step, Step::Cut | Step::Prune));
-            let is_needed = is_failing || !self.failed_uploaders.lock().suspected.is_empty();
+            let has_suspects = !self.failed_uploaders.lock().suspected.is_empty();
+            let is_needed = is_failing || has_suspects || self.may_lack_directory();
             if is_needed && self.check_members().await.is_err() {
                 self.hand_over().await;
             }
         }
+    }
+
+    /// Returns whether the destination is a directory that some member is not known to have, such as a new member.
+    fn may_lack_directory(&self) -> bool {
+        if !is_directory(&self.target.uri) {
+            return false;
+        }
+        if self.read(|catalog| !catalog.progress().directory_holders.is_empty()) {
+            return true;
+        }
+        let members = self.agent.members();
+        let uploaders = self.failed_uploaders.lock();
+        members.len() > 1 && members.iter().any(|node| !uploaders.confirmed.contains(node))
     }
 
     /// Sends `call` to one replica of a group after the other, until `accept` takes a reply. Returns `None` if `accept`
@@ -69,7 +86,7 @@ impl Session<'_> {
 
     /// Finds the members that cannot use the store. Fails if that includes this node, or most members.
     pub(super) async fn check_members(&self) -> Attempt {
-        self.check_key_and_store()?;
+        self.open_unchecked()?;
         // `probe_members` first writes a probe object from this node, so it fails if this node cannot use the store.
         let access = self
             .agent
@@ -84,9 +101,14 @@ impl Session<'_> {
         if access.is_outnumbered() {
             return outcome;
         }
+        self.update(|catalog| {
+            let holders = directory_holders(&access, &catalog.progress().directory_holders);
+            catalog.note_directory_holders(holders);
+        });
         *self.failed_uploaders.lock() = FailedUploaders {
             suspected: BTreeSet::new(),
-            excluded: access.unable.into_keys().collect(),
+            excluded: access.unable.into_keys().chain(access.outsiders.into_keys()).collect(),
+            confirmed: access.able.into_keys().collect(),
         };
         self.note(Step::Access, outcome);
         Ok(())
@@ -94,10 +116,11 @@ impl Session<'_> {
 
     /// Checks that this node can write a new object and read it back.
     pub(super) async fn check_own_access(&self) -> Attempt {
-        self.check_key_and_store()?;
+        self.repository().await?;
         let probe = ProbeDestination {
             uri: self.target.uri.clone(),
             marker: NO_PROBE_OBJECT.to_owned(),
+            directory_marker: String::new(),
         };
         self.ask(
             self.agent.context().me,
@@ -106,11 +129,6 @@ impl Session<'_> {
         )
         .await
         .map(drop)
-    }
-
-    /// Fails if this node does not have the backup's key, or cannot open the store.
-    fn check_key_and_store(&self) -> Attempt {
-        self.repository().map(drop)
     }
 
     /// Returns the nodes to ask for an upload of a group, in order. There is at least one. The leader comes first,
@@ -167,4 +185,17 @@ impl Session<'_> {
             tracing::info!(node, %error, "leadership transfer failed; will retry");
         }
     }
+}
+
+/// Returns the nodes that have the directory, or none if all members have it. `known` is the previous result, which
+/// still holds for the members that did not respond.
+fn directory_holders(access: &Access, known: &[u64]) -> Vec<u64> {
+    let silent = || access.silent.keys();
+    let has_silent_outsider = !known.is_empty() && silent().any(|node| !known.contains(node));
+    if access.outsiders.is_empty() && !has_silent_outsider {
+        return Vec::new();
+    }
+    let silent_holders = silent().filter(|node| known.contains(node));
+    let holders: BTreeSet<u64> = access.able.keys().chain(silent_holders).copied().collect();
+    holders.into_iter().collect()
 }

@@ -91,7 +91,7 @@ impl Session<'_> {
             finished: Some(timestamp(self.now())),
             groups,
         };
-        let repository = self.repository()?;
+        let repository = self.repository().await?;
         let manifest_id = repository.put_base(&base).await.map_err(|error| error.to_string())?;
         self.update(|catalog| catalog.finish_upload(&upload.id, manifest_id, &self.state(), self.now()));
         Ok(())

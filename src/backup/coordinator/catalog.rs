@@ -524,6 +524,13 @@ impl Catalog {
             found: Some(timestamp(now)),
         });
     }
+
+    /// Records the nodes that have the directory, or none if all members have it.
+    pub fn note_directory_holders(&mut self, holders: Vec<u64>) {
+        if self.progress.directory_holders != holders {
+            self.edit().directory_holders = holders;
+        }
+    }
 }
 
 /// The log, and restore points.

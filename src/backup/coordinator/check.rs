@@ -76,7 +76,7 @@ impl Session<'_> {
         unreadable_since: &mut Option<Instant>,
     ) -> Attempt {
         let since = unreadable_since.take().unwrap_or_else(Instant::now);
-        let Err(error) = self.repository()?.check_point_since(point, earlier).await else {
+        let Err(error) = self.repository().await?.check_point_since(point, earlier).await else {
             return Ok(());
         };
         self.check_own_access().await?;
@@ -87,7 +87,7 @@ impl Session<'_> {
         }
         // The store works now, but it may have recovered only after the failed check. So check once more before
         // abandoning the base.
-        let Err(error) = self.repository()?.check_point_since(point, earlier).await else {
+        let Err(error) = self.repository().await?.check_point_since(point, earlier).await else {
             return Ok(());
         };
         let fault = error.to_string();

@@ -192,7 +192,7 @@ impl Session<'_> {
             }
         });
         if self.read(|catalog| catalog.needs_base(state, now) || catalog.is_upload_split(&positions)) {
-            let id = self.repository()?.new_base_id(now);
+            let id = self.open_unchecked()?.new_base_id(now);
             self.update(|catalog| catalog.start_upload(id, &positions, now));
         }
         // Store the log during a long upload too, so that the replicas need not keep it.

@@ -74,7 +74,7 @@ impl Session<'_> {
     /// Returns the id of the newest stored point, if it has an unknown writer or an entry that this cluster does not
     /// have.
     async fn find_foreign_point(&self) -> Attempt<Option<String>> {
-        let repository = self.repository()?;
+        let repository = self.repository().await?;
         let name = match repository.find_point(&PointSelector::Latest).await {
             Err(Error::NoMatch(_) | Error::OldName { .. }) => return Ok(None),
             found => found.map_err(|error| error.to_string())?,
@@ -206,7 +206,8 @@ impl Session<'_> {
                 self.check(&point, earlier.as_ref(), unreadable_since).await?;
             }
             let stored = self
-                .repository()?
+                .repository()
+                .await?
                 .put_point_at(&point, self.take_sequence())
                 .await
                 .map_err(|error| error.to_string())?;

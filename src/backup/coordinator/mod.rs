@@ -103,6 +103,7 @@ impl BackupJob {
             tokio::join!(
                 Arc::clone(&agent).keep_unshipped_entries(),
                 agent.follow_owner_log(),
+                agent.watch_storage(),
                 coordinator
             );
         })
@@ -196,7 +197,17 @@ impl Session<'_> {
         self.agent.context().clock.wall()
     }
 
-    fn repository(&self) -> Attempt<Repository> {
+    /// Opens the backups. Fails on a node that does not have their directory, where they would all seem to be lost.
+    async fn repository(&self) -> Attempt<Repository> {
+        let me = self.agent.context().me;
+        self.agent
+            .own_repository(&self.target)
+            .await
+            .map_err(|rejection| format!("node {me}: {}", rejection.message))
+    }
+
+    /// Opens the backups without a request to the store. Fails if this node does not have their key.
+    fn open_unchecked(&self) -> Attempt<Repository> {
         let me = self.agent.context().me;
         self.agent
             .repository(&self.target)

@@ -123,7 +123,7 @@ impl Session<'_> {
 
     /// Returns whether someone else has pruned the backups.
     async fn is_oldest_gone(&self, progress: &Progress) -> bool {
-        let (Some(oldest), Ok(repository)) = (&progress.oldest, self.repository()) else {
+        let (Some(oldest), Ok(repository)) = (&progress.oldest, self.repository().await) else {
             return false;
         };
         let oldest = nanos(oldest);
@@ -200,7 +200,8 @@ impl Session<'_> {
             return Ok(None);
         };
         Ok(Some(
-            self.repository()?
+            self.repository()
+                .await?
                 // The point interval is 0 because it only affects the list of interruptions, which is not used here.
                 .inventory(nanos(&began), 0)
                 .await
@@ -227,7 +228,8 @@ impl Session<'_> {
         let until = newest.time.as_ref().map_or(0, nanos).max(self.now());
         let interval = self.agent.settings().point_interval_ms.saturating_mul(1_000_000);
         let inventory = self
-            .repository()?
+            .repository()
+            .await?
             .inventory(until, interval)
             .await
             .map_err(|error| error.to_string())?;
@@ -256,7 +258,7 @@ impl Session<'_> {
 
     /// Returns the period in which the points of a base cannot be restored.
     async fn find_damage(&self, base: &BasePoints, must_read: bool) -> Attempt<Option<Gap>> {
-        let repository = self.repository()?;
+        let repository = self.repository().await?;
         let points = &base.samples;
         let Some(last) = points.last() else { return Ok(None) };
         let saved = SavedPositions {
@@ -318,7 +320,7 @@ impl Session<'_> {
         // since this prune was found to be due.
         let wall = self.now().min(self.clocks.wall());
         let now = time_mark::deletion_time(&self.agent.context().meta.view().cluster, wall);
-        let repository = self.repository()?;
+        let repository = self.repository().await?;
         let (limits, _charge) = self.agent.read_limits();
         let began = self.read(|catalog| self.resumable_since(catalog.progress().pruning.as_ref()));
         if began.is_none() {

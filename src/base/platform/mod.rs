@@ -2,6 +2,7 @@
 //! unknown, and an operation uses a portable substitute.
 
 mod files;
+pub mod mounts;
 pub mod other_processes;
 mod process;
 

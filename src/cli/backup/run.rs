@@ -27,7 +27,7 @@ const CONTINUES: &str = "the cluster keeps trying, and `bristlecone backup statu
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Where to store the backup: s3://, gs://, az://, or file:// on storage that all nodes share [default: the
+    /// Where to store the backup: s3://, gs://, az://, or an absolute path that all nodes share [default: the
     /// cluster's current destination].
     #[arg(long, value_name = "URI")]
     to: Option<BlobUri>,

@@ -13,7 +13,7 @@ use crate::output::{print_json, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
-    /// Where to store backups: s3://, gs://, az://, or file:// on storage that all nodes share [default: the cluster's
+    /// Where to store backups: s3://, gs://, az://, or an absolute path that all nodes share [default: the cluster's
     /// current destination].
     #[arg(long, value_name = "URI")]
     to: Option<BlobUri>,

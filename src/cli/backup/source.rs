@@ -30,7 +30,7 @@ pub(crate) struct Source {
 /// The flags from which a [`Source`] is made.
 #[derive(Debug, clap::Args)]
 struct SourceFlags {
-    /// Where the backups are: a directory, or an s3://, gs:// or az:// URI [default: the --backup-to of the node on
+    /// Where the backups are: an absolute path, or an s3://, gs:// or az:// URI [default: the --backup-to of the node on
     /// this machine].
     #[arg(long, env = "BRISTLECONE_BACKUP_TO", value_name = "URI")]
     from: Option<BlobUri>,

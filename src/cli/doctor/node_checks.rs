@@ -110,10 +110,12 @@ pub(super) fn disk_space(disk: &Disk) -> Check {
 }
 
 pub(super) fn file_system(disk: &Disk) -> Check {
+    let check = Check::new("file-system", &disk.file_system, "local and persistent");
+    if !disk.impermanence.is_empty() {
+        return check.raise(Status::Warning, &format!("The data directory {}.", disk.impermanence));
+    }
     let risk = match disk.file_system.as_str() {
         "" => return Check::skipped("file-system", "the type is unknown"),
-        "tmpfs" | "ramfs" => Some("The data is in memory, and a reboot loses it."),
-        "overlay" => Some("The data is in a container's own layer, and replacing the container loses it."),
         "nfs" | "smb" | "ceph" | "9p" | "fuse" => Some("This file system may not honor syncs and locks."),
         _ => None,
     };
@@ -121,7 +123,7 @@ pub(super) fn file_system(disk: &Disk) -> Check {
         "{} Put --data-dir on a block device with ext4 or xfs.",
         risk.unwrap_or_default()
     );
-    Check::new("file-system", &disk.file_system, "local and persistent").warn_if(risk.is_some(), &remedy)
+    check.warn_if(risk.is_some(), &remedy)
 }
 
 pub(super) fn permissions(mode: u32) -> Check {

@@ -14,6 +14,7 @@ use prost_reflect::{DynamicMessage, MapKey, Value};
 const SHOWN: &[&str] = &[
     "bristlecone.admin.v1.ClusterStatusResponse.survives",
     "bristlecone.diagnostics.v1.Disk.file_system",
+    "bristlecone.diagnostics.v1.Disk.impermanence",
     "bristlecone.diagnostics.v1.Setting.name",
     "bristlecone.diagnostics.v1.Setting.value",
     "bristlecone.diagnostics.v1.SyncProbe.error",

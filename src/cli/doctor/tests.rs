@@ -165,15 +165,23 @@ fn judges_a_disk() {
         [Fine, Warning, Failed, Failed, Skipped]
     );
 
-    let kind = |name: &str| {
+    let kind = |(name, impermanence): (&str, &str)| {
         node_checks::file_system(&Disk {
             file_system: name.into(),
+            impermanence: impermanence.into(),
             ..Disk::default()
         })
         .status
     };
     assert_eq!(
-        ["xfs", "tmpfs", "nfs", "overlay", ""].map(kind),
+        [
+            ("xfs", ""),
+            ("tmpfs", "is in memory"),
+            ("nfs", ""),
+            ("ext4", "is on an anonymous volume"),
+            ("", "")
+        ]
+        .map(kind),
         [Fine, Warning, Warning, Warning, Skipped]
     );
 }

@@ -434,6 +434,18 @@ kinds! {
         "If the other copy still runs, run `bristlecone backup schedule --off` there. Then run `bristlecone backup \
          run` here, so that the newest point is from this cluster.";
 
+    BACKUP_NOT_DURABLE: "backup-not-durable", Warning, Healthy, None,
+        "The backups are in a directory that will be lost sooner than the data, for example in memory or on an \
+         anonymous volume.",
+        "Mount lasting storage there, or choose another destination with `bristlecone backup schedule --to`. See \
+         docs/operate/backup.md#the-destination.";
+
+    BACKUP_NOT_SHARED: "backup-not-shared", Warning, Healthy, None,
+        "The backups are in a directory that only some nodes have. They stop while those nodes are down, and are lost \
+         with their disks.",
+        "Back up to an object store, or mount the same shared storage on every node. See \
+         docs/operate/backup.md#the-destination.";
+
     BACKUP_KEYS_DIFFER: "backup-keys-differ", Warning, Healthy, None,
         "A node would encrypt backups with another key than the one that is in use.",
         "Finish the change of the key, or give the node the right --backup-key-file. See docs/operate/backup.md.";
@@ -442,6 +454,11 @@ kinds! {
         "The cluster has no backup schedule, so a disaster or a mistake loses everything since the last manual \
          backup. Replication does not protect against either.",
         "Run `bristlecone backup schedule --to URI --continuous --keep 7d`. See docs/operate/backup.md.";
+
+    ARCHIVE_NOT_DURABLE: "archive-not-durable", Warning, Healthy, None,
+        "A namespace archives to a directory that will be lost sooner than the data, for example in memory or on an \
+         anonymous volume.",
+        "Copy the archive to lasting storage, and run `bristlecone archive relocate`. See docs/operate/archival.md.";
 
     ARCHIVAL: "archival", Warning, Healthy, None,
         "Archival is failing, or a closed run has been due for it for 15 minutes. Nothing is lost, but closed runs \

@@ -32,6 +32,7 @@ pub(super) fn warnings(view: &ClusterView, status: &ClusterStatusResponse) -> Ve
     let mut found = Vec::from_iter(hold(view, status));
     let archival = view.archival_warnings.iter().cloned();
     found.extend(archival.map(|warning| kinds::ARCHIVAL.found(warning).command("archive status")));
+    found.extend(archive_storage(status));
     let count = view.quarantined_workflows;
     if count > 0 {
         let summary = format!("quarantined workflows: {count} (see `bristlecone quarantine list`)");
@@ -71,6 +72,8 @@ fn backup(warning: &BackupWarning) -> Finding {
         BackupKind::Damaged => &kinds::BACKUP_DAMAGED,
         BackupKind::Unverified => &kinds::BACKUP_UNVERIFIED,
         BackupKind::Shared => &kinds::BACKUP_SHARED,
+        BackupKind::NotDurable => &kinds::BACKUP_NOT_DURABLE,
+        BackupKind::NotShared => &kinds::BACKUP_NOT_SHARED,
         BackupKind::KeysDiffer => &kinds::BACKUP_KEYS_DIFFER,
         BackupKind::NotContinued => &kinds::BACKUP_NOT_SCHEDULED,
         BackupKind::TakeoverUnfinished => &kinds::TAKEOVER_UNFINISHED,
@@ -79,6 +82,14 @@ fn backup(warning: &BackupWarning) -> Finding {
         BackupKind::OwnerLogInvalid => &kinds::OWNER_LOG_INVALID,
     };
     kind.found(warning.text.clone()).command("backup status")
+}
+
+fn archive_storage(status: &ClusterStatusResponse) -> Option<Finding> {
+    status.nodes.iter().find_map(|(node_id, reply)| {
+        let problem = &reply.node.as_ref()?.archive_storage_problem;
+        let summary = format!("archive not durable: on node {node_id}, {problem}");
+        (!problem.is_empty()).then(|| kinds::ARCHIVE_NOT_DURABLE.found(summary))
+    })
 }
 
 fn missing_backup_schedule(view: &ClusterView, status: &ClusterStatusResponse) -> Option<Finding> {

@@ -10,7 +10,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bristlecone_base::platform::{file_system, unnamed_file};
+use bristlecone_base::platform::{file_system, mounts, unnamed_file};
 use bristlecone_proto::diagnostics::{Disk, SyncProbe};
 use bristlecone_runtime::{Tasks, millis};
 use bristlecone_storage::vfs::{RealVfs, Vfs};
@@ -111,6 +111,9 @@ fn probe(dir: &Path) -> Disk {
         free_bytes,
         sync: Some(sync),
         mode,
+        impermanence: mounts::impermanence(dir)
+            .map_or("", mounts::Impermanence::describe)
+            .to_string(),
     }
 }
 

@@ -42,6 +42,15 @@ pub fn is_continuous(state: &State) -> bool {
     state.schedule.is_some_and(|schedule| schedule.continuous)
 }
 
+/// Returns the nodes that have the destination, if it is a directory that some members do not have. Only these nodes
+/// can coordinate and upload. The result is empty for any other destination.
+pub fn directory_holders(state: &State) -> &[u64] {
+    match &state.progress {
+        Some(progress) => &progress.directory_holders,
+        None => &[],
+    }
+}
+
 /// Returns the index up to which continuous backup has stored a group's log, or `None` if it needs no further entries.
 pub fn continuous_position(state: &State, group_id: u64) -> Option<u64> {
     let shipped = &state.progress.as_ref()?.shipped;

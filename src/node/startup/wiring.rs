@@ -313,6 +313,7 @@ fn backup_agent(config: &NodeConfig, env: &Env, base: &Foundation, clients: &Cli
         peers: base.peers.clone(),
         store: clients.store.clone(),
         blobs: env.blobs.clone(),
+        data_dir: config.data_dir.clone(),
         keys: config.backup_keys.clone(),
         backup_to: config.backup_to.clone(),
         setup: config.setup(),

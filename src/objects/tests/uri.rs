@@ -19,18 +19,24 @@ fn every_form_has_one_canonical_text() {
         ("abfss://box@acme.dfs.core.windows.net/a", "az://box/a?account=acme"),
         ("https://acme.blob.core.windows.net/box/a", "az://box/a?account=acme"),
         ("file:///mnt/my archive/", "file:///mnt/my%20archive"),
+        ("/mnt/my archive/", "file:///mnt/my%20archive"),
+        ("/mnt/a%20b?c#d", "file:///mnt/a%2520b%3Fc%23d"),
     ] {
         assert_eq!(uri(text).to_string(), canonical);
         assert_eq!(uri(canonical), uri(text));
     }
     let path = Path::new("/mnt/what? 100% #1");
     assert_eq!(BlobUri::from_directory(path).unwrap().directory().unwrap(), path);
+    assert!(BlobUri::from_uri("/mnt/archive").is_err());
 }
 
 #[test]
 fn bad_uris_are_rejected_without_being_repeated() {
     for (text, reason) in [
-        ("/mnt/SECRET", "file:///PATH"),
+        ("mnt/SECRET", "absolute path"),
+        ("./SECRET", "absolute path"),
+        ("/mnt/../SECRET", "'..'"),
+        ("/", "other than /"),
         ("file://SECRET/relative", "three slashes"),
         ("file:///", "other than /"),
         ("s3:///SECRET", "bucket's name"),

@@ -75,6 +75,12 @@ async fn hold_finally(admin: &Admin, response: &mut HoldClusterResponse) -> std:
     let view = admin.meta.view();
     let not_settled = || Halt::Waiting("the owner log to name this cluster; see `bristlecone backup status`".into());
     let known = view.ownership().ok_or_else(not_settled)?;
+    if !is_stored && !known.uri.is_empty() {
+        match admin.backup.check_not_held_elsewhere(&known.uri).await {
+            Err(bristlecone_backup::Error::Refused(reason)) => return Err(Halt::refused(reason.to_string())),
+            checked => checked?,
+        }
+    }
     // The takeover that follows would refuse such a store, so do not stop the cluster for it.
     if response.stop == 0
         && !ownership::is_stop(known)

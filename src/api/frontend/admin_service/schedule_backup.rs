@@ -228,7 +228,11 @@ async fn abandon(admin: &Admin, known: Ownership, new: &Target, deadline: Instan
     let uri = known.uri.clone();
     let log = admin.backup.owner_log();
     let limit = DEPARTURE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
-    let outcome = match timeout(limit, log.abandon(known, &cluster_id, admin.clock.wall())).await {
+    let record = async {
+        admin.backup.check_not_held_elsewhere(&uri).await?;
+        log.abandon(known, &cluster_id, admin.clock.wall()).await
+    };
+    let outcome = match timeout(limit, record).await {
         Ok(Ok(())) => "The owner log there now says so".to_owned(),
         Ok(Err(error)) => format!("Shut such sites down, because the owner log there does not say so: {error}"),
         Err(_) => "Shut such sites down, because that store did not respond, and they cannot know".to_owned(),

@@ -9,6 +9,7 @@ use bristlecone_proto::record::member::State;
 use super::growth::avoids_two_voters;
 use super::settings::{is_frozen, is_home};
 use super::spread::Domains;
+use crate::metadata::backup::directory_holders;
 use crate::metadata::{META_GROUP, MetaView, meta_voter_count, voters_wanted};
 
 /// Returns the voters that the meta group should have now. `ready` holds the replicas that are caught up, and `lost`
@@ -25,6 +26,7 @@ pub fn meta_voters(
     lost: &BTreeSet<u64>,
 ) -> BTreeSet<u64> {
     let domains = Domains::of(view);
+    let holders = directory_holders(&view.backup);
     let members = || view.present_nodes();
     let is_candidate = |node: &u64| voters.contains(node) || (view.keeps_replicas(*node) && ready.contains(node));
     let mut candidates: Vec<u64> = members().filter(is_candidate).collect();
@@ -50,9 +52,11 @@ pub fn meta_voters(
                 lost.contains(node) && !is_ready,
                 cannot_lead,
             );
+            let is_needed_for_backups = holders.contains(node) && !chosen.iter().any(|voter| holders.contains(voter));
             let crowding = domains.crowding(chosen.iter().copied().chain([*node]));
             (
                 unfit,
+                !is_needed_for_backups,
                 is_new && is_frozen(view),
                 crowding,
                 is_new,
@@ -78,7 +82,15 @@ pub fn meta_voters(
 }
 
 /// Returns a voter from `able` that should lead the meta group instead of `leader`, if there is any.
-pub fn meta_leader(view: &MetaView, leader: u64, mut able: impl Iterator<Item = u64>) -> Option<u64> {
+///
+/// The leader coordinates backups. So if only some nodes have their directory, that outranks the preferred region.
+pub fn meta_leader(view: &MetaView, leader: u64, able: impl Iterator<Item = u64>) -> Option<u64> {
+    let holders = directory_holders(&view.backup);
+    let can_coordinate = |node: &u64| holders.is_empty() || holders.contains(node);
+    let mut able = able.filter(can_coordinate);
+    if !can_coordinate(&leader) {
+        return able.min_by_key(|node| !is_home(view, *node));
+    }
     if is_home(view, leader) || is_frozen(view) {
         return None;
     }

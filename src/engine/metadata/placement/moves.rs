@@ -24,6 +24,7 @@ use super::space::{PLANNED, URGENT};
 use super::spread::{Crowding, Domains};
 use super::{Observed, ObservedShard, new_move, planned_voters, rebuild, remaining_move, settings};
 use crate::metadata::MetaView;
+use crate::metadata::backup::directory_holders;
 
 /// How many replicas a node may receive at once, and how many it may send. More would only wait for one of Raft's
 /// snapshot transfers.
@@ -370,14 +371,22 @@ impl<'a> Plan<'a> {
             .replicas
             .iter()
             .flat_map(|&source| targets.iter().map(move |&target| Move { source, target }));
-        let useful = all.filter_map(|candidate| {
-            let after = self.crowding_after(shard, candidate);
-            match after.cmp(&before) {
-                Ordering::Less => Some((after, candidate, "spread")),
-                Ordering::Equal => Some((after, candidate, self.benefit(shard, actual, candidate)?)),
-                Ordering::Greater => None,
-            }
-        });
+        // If only some nodes have the backups' directory, one of them must keep a replica to upload from.
+        let holders = directory_holders(&self.view.backup);
+        let ends_backups = |Move { source, target }: Move| {
+            let mut after = shard.replicas.iter().chain([&target]).filter(|node| **node != source);
+            holders.contains(&source) && !after.any(|node| holders.contains(node))
+        };
+        let useful = all
+            .filter(|candidate| !ends_backups(*candidate))
+            .filter_map(|candidate| {
+                let after = self.crowding_after(shard, candidate);
+                match after.cmp(&before) {
+                    Ordering::Less => Some((after, candidate, "spread")),
+                    Ordering::Equal => Some((after, candidate, self.benefit(shard, actual, candidate)?)),
+                    Ordering::Greater => None,
+                }
+            });
         let leads = |node: u64| node == actual.leader || node == shard.preferred_leader;
         let (_, best, reason) = useful.min_by_key(|&(after, Move { source, .. }, reason)| {
             // Among equals, take the node after the leader, so that shards with different leaders relieve different

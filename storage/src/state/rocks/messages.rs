@@ -97,10 +97,7 @@ mod tests {
     #[test]
     fn this_systems_errors_for_a_full_disk_and_an_exhausted_quota_are_recognized() {
         let is_space = |error: &io::Error| crate::fatal::is_disk_full(error);
-        let errors: Vec<_> = (1..200)
-            .map(io::Error::from_raw_os_error)
-            .filter(is_space)
-            .collect();
+        let errors: Vec<_> = (1..200).map(io::Error::from_raw_os_error).filter(is_space).collect();
         assert_eq!(errors.len(), 2);
         for error in errors {
             let text = format!("IO error: While appending to file: /data/state/000012.sst: {error}");

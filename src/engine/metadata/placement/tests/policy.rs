@@ -650,6 +650,12 @@ fn leaders_and_a_voter_stay_in_the_preferred_region() {
     assert!(model.request(4, 1).is_err());
     assert_eq!(meta_leader(&model.view, 1, 2..=5), Some(4));
     assert_eq!(meta_leader(&model.view, 4, 1..=3), None);
+    // The only node that has the backups' directory leads, wherever it is.
+    let mut view = MetaView::clone(&model.view);
+    let backup = std::sync::Arc::make_mut(&mut view.backup);
+    backup.progress.get_or_insert_default().directory_holders = vec![1];
+    assert_eq!(meta_leader(&view, 1, 2..=5), None);
+    assert_eq!(meta_leader(&view, 4, 1..=3), Some(1));
     model.silence(&[4], Duration::from_secs(60));
     model.settle();
     assert_eq!(model.share(4), (6, 0));
