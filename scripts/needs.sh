@@ -185,6 +185,37 @@ need_packaging_tools() {
     need_program systemd-analyze systemd
 }
 
+# need_debian_files NAME VARIANT PACKAGE…: creates a root file system of Debian as $tools/NAME, once.
+need_debian_files() {
+  local dir=$tools/$1
+  [ ! -d "$dir" ] || return 0
+  need_program mmdebstrap || return
+  say "creating $1"
+  rm -rf "$dir.new"
+  # In a mount namespace, so that an interruption leaves nothing mounted.
+  unshare --mount mmdebstrap --quiet --mode=root --variant="$2" --include="${*:3}" trixie "$dir.new" &&
+    mv "$dir.new" "$dir"
+}
+
+# Creates a Debian with a kernel, systemd and Podman, and exports its directory as BRISTLECONE_DEBIAN_MACHINE.
+need_debian_machine() {
+  export BRISTLECONE_DEBIAN_MACHINE=$tools/debian-machine
+  [ "$(uname -m)" = x86_64 ] && need_debian_files debian-machine minbase ca-certificates sudo procps iproute2 \
+    linux-image-cloud-amd64 tiny-initramfs kmod systemd-sysv udev dbus openssh-server \
+    podman crun netavark aardvark-dns nftables catatonit docker-cli docker-compose
+}
+
+# Also creates a stand-in for Debian's slim image, and exports its directory as BRISTLECONE_DEBIAN_BASE.
+need_podman() {
+  export BRISTLECONE_DEBIAN_BASE=$tools/debian-base
+  need_debian_machine && need_debian_files debian-base essential ca-certificates && need_release_tools image
+}
+
+need_virtual_machines() {
+  need_debian_machine && need_tun && need_program qemu-system-x86_64 qemu-system-x86 &&
+    need_program ssh openssh-client && need_release_tools deb
+}
+
 # Creates a minimal Debian with Python and no compiler, and exports its directory as BRISTLECONE_DEBIAN_ROOT. Its
 # /wheels has the Python SDK, because the tests have no network.
 need_debian_root() {

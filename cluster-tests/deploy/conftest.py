@@ -25,7 +25,7 @@ def pytest_runtest_setup(item):
     # These tests change mounts and network devices, and rely on the end of this process to end all others.
     marker = item.get_closest_marker("long")
     if marker and not marker.kwargs.get("rotates", True) and os.getpid() != 1:
-        pytest.fail("this test needs its own namespaces: run `scripts/test --long deploy`", pytrace=False)
+        pytest.fail("this test needs its own namespaces: run `scripts/test --long deploy machines`", pytrace=False)
 
 
 @pytest.hookimpl(wrapper=True)

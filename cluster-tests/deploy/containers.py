@@ -53,19 +53,25 @@ class Network:
 class Image:
     """A container image that buildah keeps in `directory`. Its files are in `root`."""
 
-    def __init__(self, directory, programs=(), entrypoint=(), files=None, archive=None):
-        """Copies `programs` of this machine and the directory `files`, or else loads the image in `archive`."""
+    def __init__(self, directory, programs=(), entrypoint=(), files=None, archive=None, base=None):
+        """Copies `programs` of this machine and the directory `files`, or else loads the image in `archive`.
+
+        `base` is a complete root file system, in place of `programs`.
+        """
         self.directory = directory
         if archive:
             self.buildah("tag", self.buildah("pull", "--quiet", f"docker-archive:{archive}"), "image")
         else:
-            base = self.buildah("from", "scratch")
-            root = Path(self.buildah("mount", base))
-            fill_base(root, programs)
+            container = self.buildah("from", "scratch")
+            root = Path(self.buildah("mount", container))
+            if base:
+                run("cp", "--archive", f"{base}/.", root)
+            else:
+                fill_base(root, programs)
             if files:
                 shutil.copytree(files, root, dirs_exist_ok=True)
-            self.buildah("config", "--env", f"PATH={PATH}", "--entrypoint", json.dumps(entrypoint), base)
-            self.buildah("commit", "--rm", base, "image")
+            self.buildah("config", "--env", f"PATH={PATH}", "--entrypoint", json.dumps(entrypoint), container)
+            self.buildah("commit", "--rm", container, "image")
         config = json.loads(self.buildah("inspect", "--type=image", "image"))["OCIv1"]
         self.architecture = config["architecture"]
         self.user, self.entrypoint = config["config"].get("User"), config["config"].get("Entrypoint")

@@ -29,12 +29,13 @@ class Load:
     """Runs one workflow after another during a `with` block, and then checks that none is lost.
 
     Any error that the SDK does not retry fails the test. `ca` is the PEM text of the CA to trust, or None for no TLS.
+    `completed` names earlier workflows, which must not be lost either.
     """
 
-    def __init__(self, address, ca=None, api_key=None):
+    def __init__(self, address, ca=None, api_key=None, completed=()):
         self.address, self.api_key = address, api_key
         self.tls = TLSConfig(server_root_ca_cert=ca.encode()) if ca else False
-        self.completed = []
+        self.completed = list(completed)
 
     def __enter__(self):
         self.is_stopping = False

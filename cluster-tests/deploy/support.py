@@ -32,5 +32,10 @@ eventually = functools.partial(harness.eventually, seconds=TIMEOUT, interval=0.2
 
 def documented_commands(page, heading):
     """Returns the shell code blocks of one section of a page in docs/."""
+    return documented_blocks(page, heading, "sh")
+
+
+def documented_blocks(page, heading, language):
+    """Returns the code blocks in one language of one section of a page in docs/."""
     section = (ROOT / "docs" / page).read_text().split(f"# {heading}\n")[1].split("\n##")[0]
-    return [block.split("```")[0] for block in section.split("```sh\n")[1:]]
+    return [block.split("```")[0] for block in section.split(f"```{language}\n")[1:]]

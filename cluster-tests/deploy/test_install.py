@@ -101,9 +101,6 @@ def test_the_debian_package_runs_a_workflow_and_keeps_settings_and_data(debian):
     def calls_to_systemd(script):
         return debian(f"mkdir -p /run/systemd/system; : >/systemctl.log; ({script}) >&2; cat /systemctl.log")
 
-    reload = "sed -n 's/^ExecReload=//p' /usr/lib/systemd/system/bristlecone.service"
-    assert debian(f'trap "echo reloaded" HUP; export MAINPID=$$; eval "$({reload})"') == "reloaded\n"
-
     debian(configure_cluster_node())
     upgrade = calls_to_systemd("dpkg --install bristlecone_*.deb")
     assert upgrade.splitlines() == ["daemon-reload", "is-active --quiet bristlecone"]

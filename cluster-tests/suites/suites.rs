@@ -313,15 +313,25 @@ mod deploy {
         )
     )]
     fn long() {
-        // In a process namespace, so that nothing outlives pytest.
-        let pytest = pytest("deploy", "long");
-        let mut command = in_repository("unshare");
-        command
-            .args(["--pid", "--kill-child", "--mount-proc"])
-            .arg(pytest.get_program())
-            .args(pytest.get_args());
-        command.envs(pytest.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        let mut command = in_process_namespace(&pytest("deploy", "long"));
+        command.arg("--ignore=cluster-tests/deploy/test_one_node.py");
         run(command.env("BRISTLECONE_BIN", variable("BRISTLECONE_RELEASE_BIN")));
+    }
+}
+
+mod machines {
+    use super::*;
+
+    #[tier(
+        long,
+        alone,
+        in_memory,
+        slow,
+        no_rotation,
+        needs(podman, python_packages, root, temporal_cli, virtual_machines)
+    )]
+    fn long() {
+        run(&mut in_process_namespace(&pytest("deploy/test_one_node.py", "long")));
     }
 }
 
@@ -367,6 +377,17 @@ fn pytest(path: &str, tiers: &str) -> Command {
     {
         command.args(["-k", filter]);
     }
+    command
+}
+
+/// Wraps the command, so that nothing outlives pytest.
+fn in_process_namespace(pytest: &Command) -> Command {
+    let mut command = in_repository("unshare");
+    command
+        .args(["--pid", "--kill-child", "--mount-proc"])
+        .arg(pytest.get_program())
+        .args(pytest.get_args());
+    command.envs(pytest.get_envs().filter_map(|(name, value)| Some((name, value?))));
     command
 }
 

@@ -55,6 +55,7 @@ pub const ALL: &[Part] = &[
     part("console", Kind::Python, "the web console and Temporal's Web UI in headless Chromium"),
     part("monitoring", Kind::Python, "metrics, the dashboard and alerts in Prometheus; traces in an OTLP receiver"),
     part("deploy", Kind::Python, "the Helm chart, also on kubelets; the packages, image, compose file and service"),
+    part("machines", Kind::Python, "from one node to three, under Podman and on virtual machines with systemd"),
     part("check", Kind::Checks, "formatting, lints, the book, the dependency policy, the size of the code, API docs"),
 ];
 
