@@ -93,6 +93,10 @@ pub trait Policy: Debug + Send + Sync + 'static {
 
     /// Reports that a member of another cluster dialled this address and expected to find the given node here.
     fn expected_here(&self, _node_id: u64, _cluster_id: &str) {}
+
+    /// Reports that a dialler named a built-in CA that this node does not have, as a member of another cluster does.
+    /// The dialler is not authenticated.
+    fn called_with_other_ca(&self) {}
 }
 
 /// The node at the other end of a connection. Cheap to clone.

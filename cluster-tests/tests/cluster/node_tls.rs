@@ -371,6 +371,16 @@ async fn a_development_directory_grows_into_a_cluster_with_tls() {
     first.wipe();
     first.start().expect("spawned");
     first.wait_for_log("is expected at this address").await;
+
+    // A node that has lost its token too cannot authenticate the member, and still creates no cluster.
+    first.kill();
+    first.wipe();
+    first.flags.retain(|flag| !flag.starts_with("--join-token"));
+    first.flags.push(token_flag(&generate_token()));
+    first.start().expect("spawned");
+    first
+        .wait_for_log("a cluster with other secrets calls this address")
+        .await;
 }
 
 fn generate_token() -> String {

@@ -182,7 +182,10 @@ impl<'a> EarlierBackups<'a> {
         } else {
             "If its disk is only unmounted, mount it. If other nodes of that cluster still run"
         };
-        format!("{situation}, restart this node with --join and the address of one of that cluster's nodes.")
+        format!(
+            "{situation}, restart this node with --join and the address of one of that cluster's nodes, or with \
+             the output of `bristlecone cluster invite` there."
+        )
     }
 
     fn restore_advice(&self) -> String {

@@ -7,6 +7,9 @@
 //! bootstraps, and refuses to bootstrap if one arrives. If the calls begin after it has bootstrapped, the node rejects
 //! all clients. No calls arrive while the old cluster is down, so this check can miss it. Only asking seeds
 //! (`discovery.rs`) rules out a second cluster.
+//!
+//! A node that has lost its secrets with its disk creates a new join token, so the members fail to authenticate to it.
+//! Such a call from a *stranger* also stops the bootstrap. It never stops a running node, because anybody can make it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +38,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Remembers the latest call from a member of a cluster that this node is not in. Cheap to clone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Callers(Arc<Mutex<Option<(Instant, Expected)>>>);
+pub(crate) struct Callers {
+    member: Arc<Mutex<Option<(Instant, Expected)>>>,
+    stranger: Arc<Mutex<Option<Instant>>>,
+}
 
 /// The node that a caller expected at this address.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -47,7 +53,7 @@ pub(crate) struct Expected {
 
 impl Callers {
     pub fn record(&self, node_id: u64, cluster_id: &str) {
-        *self.0.lock() = Some((
+        *self.member.lock() = Some((
             Instant::now(),
             Expected {
                 node_id,
@@ -58,11 +64,20 @@ impl Callers {
 
     /// Returns whom the latest caller expected, unless the calls have stopped.
     pub fn recent(&self) -> Option<Expected> {
-        self.0
+        self.member
             .lock()
             .clone()
             .filter(|(at, _)| at.elapsed() < CALL_MEMORY)
             .map(|(_, expected)| expected)
+    }
+
+    /// Records a call that named the CA of another cluster, before it is authenticated.
+    pub fn record_stranger(&self) {
+        *self.stranger.lock() = Some(Instant::now());
+    }
+
+    fn has_recent_stranger(&self) -> bool {
+        self.stranger.lock().is_some_and(|at| at.elapsed() < CALL_MEMORY)
     }
 }
 
@@ -79,13 +94,20 @@ pub(crate) async fn check(node: Newcomer<'_>) -> anyhow::Result<()> {
         wait_until_reachable(node).await;
     }
     sleep(LISTEN_TIME).await;
-    let Some(expected) = node.callers.and_then(Callers::recent) else {
-        return Ok(());
-    };
-    bail!(
-        "the data directory is empty, but {expected}: is its disk mounted? If its data is lost, start this node with \
-         --join instead of --bootstrap"
-    )
+    if let Some(expected) = node.callers.and_then(Callers::recent) {
+        bail!(
+            "the data directory is empty, but {expected}: is its disk mounted? If its data is lost, start this node \
+             with --join instead of --bootstrap"
+        );
+    }
+    if node.callers.is_some_and(Callers::has_recent_stranger) {
+        bail!(
+            "the data directory is empty, but a cluster with other secrets calls this address: is this node's disk \
+             mounted? If its data is lost, empty its data directory and its --secrets-dir, and start it with the \
+             output of `bristlecone cluster invite` on a node of that cluster"
+        );
+    }
+    Ok(())
 }
 
 /// Returns whether the node must listen for calls. No cluster can expect a member at an ephemeral port, or in a node

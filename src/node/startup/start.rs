@@ -729,6 +729,10 @@ impl Policy for HandshakePolicy {
     fn expected_here(&self, node_id: u64, cluster_id: &str) {
         self.callers.record(node_id, cluster_id);
     }
+
+    fn called_with_other_ca(&self) {
+        self.callers.record_stranger();
+    }
 }
 
 impl HandshakePolicy {

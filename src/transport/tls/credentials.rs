@@ -153,6 +153,11 @@ impl Credentials {
             .map(|trust| format!("ca-{}.invalid", authority::id(&trust.certificate)))
     }
 
+    /// Returns whether a TLS server name has the form of [`Self::server_names`].
+    pub(super) fn names_a_ca(name: &str) -> bool {
+        name.starts_with("ca-") && name.ends_with(".invalid")
+    }
+
     pub(super) fn same_as(&self, other: &Self) -> bool {
         (
             &self.certificate.cert,

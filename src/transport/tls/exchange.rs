@@ -26,6 +26,7 @@ use super::failure::{Failure, Rejection};
 use super::proof::{Basis, Evidence, Proof};
 use super::token::{self, Digest32, TOKENS_MAX};
 use super::{PeerTls, Secured, Side, TlsError, session};
+use crate::handshake::Policy;
 use crate::network::ByteStream;
 
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-bristlecone-join";
@@ -63,10 +64,14 @@ pub(super) async fn as_dialler(tls: &Arc<PeerTls>, stream: Box<dyn ByteStream>) 
 }
 
 /// Authenticates the dialler, and this node to it.
-pub(super) async fn as_acceptor(tls: &Arc<PeerTls>, stream: Box<dyn ByteStream>) -> Result<Secured, TlsError> {
+pub(super) async fn as_acceptor(
+    tls: &Arc<PeerTls>,
+    policy: &dyn Policy,
+    stream: Box<dyn ByteStream>,
+) -> Result<Secured, TlsError> {
     let credentials = tls.current();
     let now = tls.now();
-    let (mut stream, is_identified) = session::accept(tls, &credentials, stream).await?;
+    let (mut stream, is_identified) = session::accept(tls, policy, &credentials, stream).await?;
     let (chain, session) = presented(stream.get_ref().1)?;
     let proofs = receive(&mut stream).await?;
     let judged = if is_identified {

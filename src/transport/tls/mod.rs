@@ -149,7 +149,7 @@ pub(super) async fn accept(context: &Context, stream: Box<dyn ByteStream>) -> Re
     let Some(tls) = context.tls.get() else {
         return Ok((stream, Proof::Plaintext));
     };
-    bounded(exchange::as_acceptor(tls, stream)).await
+    bounded(exchange::as_acceptor(tls, &*context.policy, stream)).await
 }
 
 /// Applies the time limit to a handshake, and counts its failure.

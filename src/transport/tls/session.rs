@@ -24,6 +24,7 @@ use tokio_rustls::{LazyConfigAcceptor, TlsConnector, client, server};
 use super::authority::ANONYMOUS_NAME;
 use super::failure::{Failure, Rejection};
 use super::{Credentials, PeerTls, TlsError};
+use crate::handshake::Policy;
 use crate::network::ByteStream;
 use crate::stream::split_stream;
 use crate::{frame, handshake};
@@ -67,6 +68,7 @@ pub(super) async fn connect(
 /// instead of the anonymous one.
 pub(super) async fn accept(
     tls: &PeerTls,
+    policy: &dyn Policy,
     credentials: &Credentials,
     stream: Box<dyn ByteStream>,
 ) -> Result<(server::TlsStream<Socket>, bool), TlsError> {
@@ -88,6 +90,9 @@ pub(super) async fn accept(
     // Two nodes with external certificates may trust each other although their bundles start with different CAs. So a
     // node with an external certificate always presents it.
     let is_identified = knows_ca || credentials.required_name.is_some();
+    if !is_identified && start.client_hello().server_name().is_some_and(Credentials::names_a_ca) {
+        policy.called_with_other_ca();
+    }
     let certificate = if is_identified {
         &credentials.certificate
     } else {
