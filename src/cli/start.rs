@@ -55,7 +55,10 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
 /// Checks the settings as [`run`] does.
 pub(super) fn validate(settings: Settings) -> anyhow::Result<()> {
     logging::filter(settings.log_level())?;
-    settings.with_container_defaults()?.into_config().map(drop)
+    let settings = settings.with_container_defaults()?;
+    let secrets = settings.secrets_plan();
+    settings.into_config()?;
+    secrets.as_ref().map_or(Ok(()), secrets_dir::check)
 }
 
 /// Creates the node's secrets, if it manages them itself, and describes the node for commands on this machine.

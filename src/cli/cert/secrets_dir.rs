@@ -66,6 +66,19 @@ pub(crate) fn prepare(plan: &SecretsPlan, hosts: &[String]) -> anyhow::Result<()
     Ok(())
 }
 
+/// Checks that [`prepare`] would accept the existing files. Changes nothing.
+///
+/// # Errors
+/// As for [`prepare`], except that nothing is written.
+pub(crate) fn check(plan: &SecretsPlan) -> anyhow::Result<()> {
+    let shared = plan.shared.as_deref().map(unpack).transpose()?;
+    let missing = find_missing(&plan.dir, shared.as_ref())?;
+    if plan.certificate.is_some() && !missing.contains(&CA_KEY_FILE) {
+        Authority::load(&plan.dir, SERVER_CA)?;
+    }
+    Ok(())
+}
+
 /// Returns the value of `--shared-secrets` that gives a new node the secrets in `dir`.
 ///
 /// # Errors
@@ -100,6 +113,31 @@ fn create_missing(dir: &Path, shared: Option<&Secrets>) -> anyhow::Result<Vec<&'
         Err(error) => tracing::debug!(%error, "cannot lock the secrets directory"),
     }
 
+    let missing = find_missing(dir, shared)?;
+    if missing.is_empty() {
+        return Ok(missing);
+    }
+
+    let secrets = match shared {
+        Some(secrets) => secrets.clone(),
+        None => generate()?,
+    };
+    let mut files = Vec::new();
+    for name in &missing {
+        let text = secrets
+            .get(*name)
+            .with_context(|| format!("the secrets have no {name}"))?;
+        files.push(match *name {
+            CA_FILE => NewFile::public(dir.join(name), text),
+            _ => NewFile::secret(dir.join(name), text),
+        });
+    }
+    write_all(&files, true)?;
+    Ok(missing)
+}
+
+/// Returns the names of the files to create, and fails if only half of the CA is left.
+fn find_missing(dir: &Path, shared: Option<&Secrets>) -> anyhow::Result<Vec<&'static str>> {
     let mut missing = Vec::new();
     for name in SHARED_FILES {
         let path = dir.join(name);
@@ -123,25 +161,6 @@ fn create_missing(dir: &Path, shared: Option<&Secrets>) -> anyhow::Result<Vec<&'
     } else {
         check_ca(dir, &missing, shared)?;
     }
-    if missing.is_empty() {
-        return Ok(missing);
-    }
-
-    let secrets = match shared {
-        Some(secrets) => secrets.clone(),
-        None => generate()?,
-    };
-    let mut files = Vec::new();
-    for name in &missing {
-        let text = secrets
-            .get(*name)
-            .with_context(|| format!("the secrets have no {name}"))?;
-        files.push(match *name {
-            CA_FILE => NewFile::public(dir.join(name), text),
-            _ => NewFile::secret(dir.join(name), text),
-        });
-    }
-    write_all(&files, true)?;
     Ok(missing)
 }
 
@@ -207,6 +226,7 @@ mod tests {
             hosts: Vec::new(),
         };
         prepare(&plan, &["n1".to_string()])?;
+        check(&plan)?;
         pack(dir)
     }
 
@@ -237,6 +257,26 @@ mod tests {
 
         let error = start(second.path(), Some(&shared[..100])).unwrap_err();
         assert!(error.to_string().contains("copy the whole line"), "{error}");
+    }
+
+    #[test]
+    fn a_ca_key_that_would_fail_the_next_start_is_found_before_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let plan = SecretsPlan {
+            dir: dir.path().join("secrets"),
+            shared: None,
+            certificate: Some(dir.path().join("server.pem")),
+            hosts: Vec::new(),
+        };
+        check(&plan).unwrap();
+        assert!(!plan.dir.exists());
+
+        start(&plan.dir, None).unwrap();
+        fs::write(plan.dir.join(CA_KEY_FILE), "damaged").unwrap();
+        check(&plan).unwrap_err();
+        fs::remove_file(plan.dir.join(CA_KEY_FILE)).unwrap();
+        let error = check(&plan).unwrap_err();
+        assert!(error.to_string().contains("ca.key is missing"), "{error}");
     }
 
     #[test]
