@@ -14,9 +14,9 @@ use std::path::{self, Path, PathBuf};
 use anyhow::{Context, ensure};
 use bristlecone_base::listen::host_of;
 use bristlecone_base::platform::host_name;
-use bristlecone_node::NodeConfig;
 use bristlecone_node::server::container::PACKAGED_DATA_DIR;
 use bristlecone_node::server::settings::Settings;
+use bristlecone_node::{NodeConfig, PeerTlsOptions};
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
@@ -37,6 +37,8 @@ pub(crate) struct LocalNode {
     pub hosts: Vec<String>,
     pub tls: LocalTls,
     pub uses_node_tls: bool,
+    /// The join token was given as text, so it is in no file.
+    pub has_inline_token: bool,
     pub admin_key_file: Option<PathBuf>,
     /// The settings that were given to the node, except for secrets.
     pub settings: Table,
@@ -94,6 +96,7 @@ impl LocalNode {
             hosts: hosts(settings, config),
             tls,
             uses_node_tls: config.has_peer_tls(),
+            has_inline_token: matches!(config.peer_tls, Some(PeerTlsOptions::JoinToken(_))),
             admin_key_file: config.auth.admin_key_file.as_deref().map(path::absolute).transpose()?,
             settings: table,
             owner: (0, 0),

@@ -109,8 +109,7 @@ impl Invitation {
         // This overrides the package's configuration file.
         invitation.settings.insert("bootstrap".to_string(), "false".to_string());
 
-        let has_token_file = ["secrets-dir", "join-token-file", "peer-cert"].map(|key| node.setting(key).is_some());
-        if node.uses_node_tls && !has_token_file.contains(&true) {
+        if node.has_inline_token {
             let note = "also set BRISTLECONE_JOIN_TOKEN, to the output of `bristlecone cluster token create`";
             invitation.notes.push(note.to_string());
         }
@@ -244,6 +243,16 @@ mod tests {
         );
         assert_eq!(invitation.notes.len(), 2, "{:?}", invitation.notes);
         assert_eq!(line("A", r#"k={"a": "$b"}"#).unwrap(), r#"A='k={"a": "$b"}'"#);
+    }
+
+    #[test]
+    fn a_token_that_is_not_in_the_secrets_directory_is_asked_for() {
+        let secured = "listen = '10.0.0.1:7233'\nsecrets-dir = '/secrets'";
+        assert!(invite(secured).unwrap().notes.is_empty());
+
+        let token = "0123456789abcdefghijklmnopqrstuvwxyzABCD";
+        let notes = invite(&format!("{secured}\njoin-token = '{token}'")).unwrap().notes;
+        assert!(notes.concat().contains("BRISTLECONE_JOIN_TOKEN"), "{notes:?}");
     }
 
     #[test]
