@@ -15,6 +15,7 @@ pub mod platform;
 pub mod prometheus;
 pub mod proto_json;
 pub mod rate_limit;
+pub mod shell;
 pub mod single_flight;
 pub mod stdio;
 pub mod time_slice;

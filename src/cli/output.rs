@@ -7,6 +7,7 @@ use std::fmt::Display;
 use std::io::{self, ErrorKind, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+pub(super) use bristlecone_base::shell::quoted;
 use bristlecone_base::stdio;
 
 static IS_JSON: AtomicBool = AtomicBool::new(false);
@@ -51,15 +52,6 @@ pub(super) fn print_json(document: &serde_json::Value) {
 /// Like [`print_line`], but without a trailing newline.
 pub(super) fn print_text(text: impl Display) {
     write(format_args!("{text}"));
-}
-
-/// Quotes a word for a shell, if it needs that.
-pub(super) fn quoted(word: impl Display) -> String {
-    let word = word.to_string();
-    if word.chars().all(|c| c.is_ascii_alphanumeric() || "/:._-%=".contains(c)) {
-        return word;
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 fn asks_for_json(arguments: &[&str]) -> bool {

@@ -47,13 +47,8 @@ impl BackupAgent {
 
             let access = self.refuse_if_held_elsewhere(uri).await?;
             let view = self.ctx.meta.view();
-            let has_point = view
-                .backup
-                .progress
-                .as_ref()
-                .is_some_and(|stored| stored.point.is_some());
             let unknown: Vec<u64> = access.silent.keys().chain(access.unable.keys()).copied().collect();
-            if has_point && !unknown.is_empty() {
+            if has_point(&view) && !unknown.is_empty() {
                 return Err(refused(format!(
                     "{uri} does not have this cluster's backups, and {} may have them but cannot confirm that; repair \
                      or remove what is down, or choose another destination",
@@ -128,12 +123,6 @@ impl BackupAgent {
             *self.storage_problem.lock() = problem;
 
             // The first restore point means that the marker exists, so look again then.
-            let has_point = |view: &MetaView| {
-                view.backup
-                    .progress
-                    .as_ref()
-                    .is_some_and(|stored| stored.point.is_some())
-            };
             let had_point = has_point(&self.ctx.meta.view());
             let change = views.wait_for(|view| !is_destination(view, &uri) || has_point(view) != had_point);
             tokio::select! {
@@ -184,8 +173,16 @@ pub(crate) fn is_directory(uri: &str) -> bool {
     uri.parse::<BlobUri>().is_ok_and(|uri| uri.scheme() == Scheme::File)
 }
 
-fn is_destination(view: &MetaView, uri: &str) -> bool {
+/// Returns whether the cluster backs up to `uri`.
+pub(super) fn is_destination(view: &MetaView, uri: &str) -> bool {
     view.backup.target.as_ref().is_some_and(|target| target.uri == uri)
+}
+
+fn has_point(view: &MetaView) -> bool {
+    view.backup
+        .progress
+        .as_ref()
+        .is_some_and(|stored| stored.point.is_some())
 }
 
 fn marker_key(view: &MetaView) -> String {

@@ -7,6 +7,7 @@ use bristlecone_objects::BlobUri;
 use bristlecone_proto::reply;
 
 use super::BackupAgent;
+use super::directory::is_destination;
 use crate::{Error, Repository};
 
 impl BackupAgent {
@@ -84,8 +85,4 @@ impl BackupAgent {
             ),
         })
     }
-}
-
-fn is_destination(view: &MetaView, uri: &str) -> bool {
-    view.backup.target.as_ref().is_some_and(|target| target.uri == uri)
 }

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bristlecone_backup::owner_log::Contents;
 use bristlecone_backup::{IDLE_POINT_INTERVAL, OwnerLog, format_time};
+use bristlecone_base::shell::quoted;
 use bristlecone_machine::retention::format_period;
 use bristlecone_objects::Stores;
 use bristlecone_proto::time::SECOND;
@@ -212,7 +213,7 @@ impl<'a> EarlierBackups<'a> {
             if let Some(path) = path {
                 // The operator's working directory is not the node's.
                 let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
-                command = format!("{command} {flag} {}", quoted(&path.to_string_lossy()));
+                command = format!("{command} {flag} {}", quoted(path.display()));
             }
         }
         command
@@ -243,14 +244,4 @@ fn format_age(age: UnixNanos) -> String {
     let units = [86_400 * SECOND, 3_600 * SECOND, 60 * SECOND];
     let unit = units.into_iter().find(|unit| age >= 2 * unit).unwrap_or(SECOND);
     format_period(age - age % unit)
-}
-
-/// Quotes a word for a shell, if it needs that.
-fn quoted(word: &str) -> String {
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "/:._-".contains(letter);
-    if word.chars().all(is_plain) {
-        word.to_string()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
 }
