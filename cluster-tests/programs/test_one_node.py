@@ -101,6 +101,8 @@ async def test_one_node_is_secured_restored_and_grown(tmp_path):
         shutil.rmtree(first.directory / "data")
         processes.enter_context(first.start())
         await until(lambda: "backup restore" in first.cli("ready", succeeds=False), "the node says how to restore")
+        assert str(tmp_path / "backups") not in first.cli("ready", succeeds=False)
+        assert "has backups of cluster" in first.process.output()
         first.cli("backup", "restore")
         await first.wait_ready()
         assert "Accept this loss?" in await asyncio.to_thread(first.answer_yes, "cluster", "take-over")

@@ -47,6 +47,8 @@ pub(crate) struct EarlierBackups<'a> {
     listed: Option<(Instant, Result<Contents, String>)>,
     /// When a listing last found a newer restore point than the listing before it.
     grew_at: Option<Instant>,
+    /// When a reason that callers may not see was last logged.
+    logged_at: Option<Instant>,
 }
 
 /// What a data directory holds before a start.
@@ -92,11 +94,14 @@ pub(crate) async fn wait_alone(
         let obstacle = match inspect(dir)? {
             Directory::Filled => None,
             Directory::Empty => backups.obstacle().await,
-            Directory::UnfinishedRestore => Some(format!(
-                "the restore into {} has not finished. If it was interrupted, run it again: `{}`",
-                dir.display(),
-                backups.restore_command()
-            )),
+            Directory::UnfinishedRestore => {
+                let reason = format!(
+                    "the restore into {} has not finished. If it was interrupted, run it again: `{}`",
+                    dir.display(),
+                    backups.restore_command()
+                );
+                Some(backups.publish(reason))
+            }
         };
         let reason = match obstacle {
             Some(reason) => reason,
@@ -129,11 +134,33 @@ impl<'a> EarlierBackups<'a> {
             clock,
             listed: None,
             grew_at: None,
+            logged_at: None,
         })
     }
 
-    /// Returns why an empty node must not create a cluster now, with the operator's choices.
+    /// Returns why an empty node must not create a cluster now, as a text that any caller may see.
     pub async fn obstacle(&mut self) -> Option<String> {
+        let reason = self.describe_obstacle().await?;
+        Some(self.publish(reason))
+    }
+
+    /// Returns what to tell callers, who are not authenticated. If the node has authorization, `reason` goes only to
+    /// its log, because it has the location of the backups and the store's errors.
+    fn publish(&mut self, reason: String) -> String {
+        if !self.config.auth.is_enabled() {
+            return reason;
+        }
+        if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            tracing::warn!("this node waits: {reason}");
+            self.logged_at = Some(Instant::now());
+        }
+        "it has no data, and --backup-to may have the backups of an earlier cluster. The node's log says how to \
+         restore them with `bristlecone backup restore`, or to start afresh"
+            .to_string()
+    }
+
+    /// Returns why an empty node must not create a cluster now, with the operator's choices.
+    async fn describe_obstacle(&mut self) -> Option<String> {
         if self.listed.as_ref().is_none_or(|(at, _)| at.elapsed() >= LIST_INTERVAL) {
             self.list().await;
         }
