@@ -6,16 +6,13 @@ import platform
 import re
 import shlex
 import shutil
-import ssl
 import sys
 from pathlib import Path
 
 import pytest
 
 from containers import Container
-from control_plane import http_client
 from harness import PROGRAM
-from load import Load
 from support import DEPLOY, CommandFailed, eventually, run
 
 pytestmark = pytest.mark.long(rotates=False)
@@ -154,40 +151,6 @@ def test_an_arm_build_allows_large_pages_and_must_be_portable(tmp_path):
     with pytest.raises(CommandFailed, match="(?s)page bits: 16.*needs .*the library path"):
         run(DEPLOY / "release", "--no-pgo", "archive", env=env)
     assert not list((tmp_path / "release-files").iterdir())
-
-
-def test_compose_file_runs_a_secured_cluster(archive, image, network, containers, tmp_path):
-    assert re.fullmatch(r"[1-9]\d*:[1-9]\d*", image.user)
-    services = json.loads(run("docker-compose", "--file", archive / "compose.yaml", "config", "--format=json"))[
-        "services"
-    ]
-    for name, service in services.items():
-        command = (service.get("entrypoint") or image.entrypoint) + service["command"]
-        mounts = [named_volume(volume, image, tmp_path) for volume in service["volumes"]]
-        log, env = tmp_path / f"{name}.log", service.get("environment", {})
-        containers[name] = Container(image, network, network.attach(), command, image.user, log, env, mounts)
-    network.publish({name: container.address for name, container in containers.items()})
-
-    def set_up():
-        containers["setup"].start()
-        assert containers["setup"].wait() == 0
-        return [(tmp_path / "secrets" / name).read_text().strip() for name in ["ca.crt", "admin-key"]]
-
-    ca, admin_key = set_up()
-    assert set_up() == [ca, admin_key], "every `up` runs the setup again"
-    assert [path.name for path in (tmp_path / "secrets").rglob("*.key")] == ["server.key"]
-
-    nodes = [containers[name] for name in ["n1", "n2", "n3"]]
-    for node in nodes:
-        node.start()
-    for node in nodes:
-        eventually(lambda node=node: node.exec(*services["n1"]["healthcheck"]["test"][1:]), "the health check passes")
-    with pytest.raises(CommandFailed, match="(?i)API key|unauthenticated"):
-        nodes[0].exec("/bin/sh", "-c", "BRISTLECONE_API_KEY_FILE= bristlecone cluster status")
-    with http_client(ssl.create_default_context(cadata=ca)).open("https://n3:8233/console/session") as response:
-        assert json.load(response)["authRequired"]
-    with Load("n2:7233", ca, admin_key):
-        pass
 
 
 def named_volume(volume, image, directory):

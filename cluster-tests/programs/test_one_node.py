@@ -104,10 +104,16 @@ async def test_one_node_is_secured_restored_and_grown(tmp_path):
         assert str(tmp_path / "backups") not in first.cli("ready", succeeds=False)
         assert "has backups of cluster" in first.process.output()
         first.cli("backup", "restore")
-        await first.wait_ready()
         assert "Accept this loss?" in await asyncio.to_thread(first.answer_yes, "cluster", "take-over")
 
         invitation = dict(line.split("=", 1) for line in first.cli("cluster", "invite").splitlines())
+        hasty = Container(tmp_path / "hasty", {"BRISTLECONE_INSECURE": "true"})
+        del hasty.own["BRISTLECONE_SECRETS_DIR"]
+        with hasty.start():
+            await hasty.wait_ready()
+        late = Container(hasty.directory, invitation)
+        assert "already belongs to one without TLS" in late.cli("start", "--container", succeeds=False)
+
         others = [Container(tmp_path / name, invitation) for name in ["second", "third"]]
         for node in others:
             processes.enter_context(node.start())

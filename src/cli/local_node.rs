@@ -161,19 +161,29 @@ impl LocalNode {
         let Some(path) = &self.admin_key_file else {
             return Ok(None);
         };
+        let text = self
+            .read_secret(path)
+            .context("pass --api-key, because the node's admin key is unusable")?;
+        Ok(Some(text))
+    }
+
+    /// Reads a file that the description names. The node's user can edit `local.toml`, and must not get root to
+    /// disclose a file that this user cannot read.
+    ///
+    /// # Errors
+    /// The file cannot be read, or does not belong to the node's user or group.
+    pub fn read_secret(&self, path: &Path) -> anyhow::Result<String> {
         let read = || -> anyhow::Result<String> {
-            // A pipe would block.
-            ensure!(path.is_file(), "it is not a file");
+            // Opening a pipe would block.
+            ensure!(path.metadata()?.is_file(), "it is not a file");
             let file = File::open(path)?;
             let metadata = file.metadata()?;
-            // The node's user can edit `local.toml`, and must not get root to send it any file as a key.
             let (user, group) = self.owner;
             let is_shared = metadata.mode() & 0o004 != 0 || (metadata.gid() == group && metadata.mode() & 0o040 != 0);
             ensure!(metadata.uid() == user || is_shared, "it does not belong to the node");
             Ok(read_to_string(file)?)
         };
-        let text = read().with_context(|| format!("cannot use {}; pass --api-key instead", path.display()))?;
-        Ok(Some(text))
+        read().with_context(|| format!("cannot read {}", path.display()))
     }
 }
 

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use bristlecone_node::server::ServerInfo;
 use bristlecone_node::server::files::StartSettings;
 use bristlecone_node::server::settings::Settings;
-use bristlecone_node::{Env, NodeConfig};
+use bristlecone_node::{Env, KEYRING_FILE, NodeConfig};
 
 use super::cert::secrets_dir;
 use super::local_node::{self, LocalNode};
@@ -67,6 +67,15 @@ fn write_local_files(settings: &Settings, config: &NodeConfig) -> anyhow::Result
     // Change nothing in a directory that another process uses, or that this version cannot use.
     let _lock = Env::lock(config)?;
     if let Some(plan) = settings.secrets_plan() {
+        // Every member of the inviting cluster has a keyring. A package that was started too early has none.
+        let is_plaintext_member = data_dir.join("identity").exists() && !data_dir.join(KEYRING_FILE).exists();
+        ensure!(
+            plan.shared.is_none() || !is_plaintext_member,
+            "--shared-secrets invites this node to a cluster, but {} already belongs to one without TLS between \
+             nodes. To join, move that directory's contents away. To secure this node's own cluster, remove \
+             --shared-secrets, and give all its nodes copies of one secrets directory",
+            data_dir.display()
+        );
         secrets_dir::prepare(&plan, &local_node::hosts(settings, config))?;
     }
     if let Err(error) = LocalNode::new(settings, config).and_then(|node| node.save(data_dir)) {

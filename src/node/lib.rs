@@ -51,7 +51,7 @@ use tokio::sync::mpsc;
 
 pub use config::{ConfigSource, NodeConfig, RequestedNamespace, Role, StandbyOf, TestService};
 pub use env::{Env, SystemEntropy, Tuning};
-pub use identity::DataDir;
+pub use identity::{DataDir, KEYRING_FILE};
 pub use peer_tls::{PeerCertificates, PeerTlsOptions};
 pub use recovery::repair::{Restart, StoreFiles};
 pub use resources::Resources;

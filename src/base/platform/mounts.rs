@@ -217,7 +217,7 @@ mod tests {
             "1 0 0:50 / / rw - overlay overlay rw,lowerdir=/a,upperdir=/b\n\
              2 1 8:1 /var/lib/docker/volumes/app_data/_data /named rw - ext4 /dev/sda1 rw\n\
              3 1 8:1 /var/lib/docker/volumes/{id}/_data /docker rw - ext4 /dev/sda1 rw\n\
-             4 1 8:1 /home/a/.local/share/containers/storage/volumes/{id}/_data /podman rw - ext4 /dev/sda1 rw\n\
+             4 1 8:1 /a/.local/share/containers/storage/volumes/{id}/_data /podman rw - ext4 /dev/sda1 rw\n\
              5 1 0:51 / /dev/shm rw - tmpfs shm rw\n"
         )
     }

@@ -61,7 +61,7 @@ pub(crate) fn prepare(plan: &SecretsPlan, hosts: &[String]) -> anyhow::Result<()
     }
     tracing::info!(
         admin_key = %dir.join(ADMIN_KEY_FILE).display(),
-        "clients need an API key: use the admin key, or `bristlecone auth create-key`"
+        "clients need an API key: use the admin key, or `bristlecone auth key create`"
     );
     Ok(())
 }
@@ -83,7 +83,7 @@ pub(crate) fn check(plan: &SecretsPlan) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// A file cannot be read.
-pub(crate) fn pack(dir: &Path) -> anyhow::Result<String> {
+pub(crate) fn pack(dir: &Path, read: impl Fn(&Path) -> anyhow::Result<String>) -> anyhow::Result<String> {
     let mut secrets = Secrets::new();
     for name in SHARED_FILES {
         secrets.insert(name.to_string(), read(&dir.join(name))?);
@@ -227,7 +227,7 @@ mod tests {
         };
         prepare(&plan, &["n1".to_string()])?;
         check(&plan)?;
-        pack(dir)
+        pack(dir, read)
     }
 
     #[test]
@@ -253,7 +253,7 @@ mod tests {
         let own = start(other.path(), None).unwrap();
         let error = start(other.path(), Some(&shared)).unwrap_err();
         assert!(error.to_string().contains("has another CA"), "{error}");
-        assert_eq!(pack(other.path()).unwrap(), own);
+        assert_eq!(pack(other.path(), read).unwrap(), own);
 
         let error = start(second.path(), Some(&shared[..100])).unwrap_err();
         assert!(error.to_string().contains("copy the whole line"), "{error}");

@@ -62,7 +62,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<Outcome> {
     let node = LocalNode::load(&args.data_dir)?;
     let mut invitation = Invitation::new(&node)?;
     if let Some(dir) = node.setting("secrets-dir") {
-        let secrets = secrets_dir::pack(Path::new(dir))?;
+        let secrets = secrets_dir::pack(Path::new(dir), |path| node.read_secret(path))?;
         invitation.settings.insert("shared-secrets".to_string(), secrets);
         output::note("These settings give full access to the cluster, so keep them secret.");
     }

@@ -113,7 +113,7 @@ pub(crate) async fn wait_alone(
 
         let reason = format!("this node has not created a cluster: {reason}");
         if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
-            tracing::warn!("{reason}");
+            tracing::warn!("not starting yet: {reason}");
             logged = Some(Instant::now());
         }
         ports.report_waiting(reason);

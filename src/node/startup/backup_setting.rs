@@ -71,7 +71,7 @@ impl BackupSetting {
         let notes = scheduled?;
         tracing::info!(destination = self.uri, "backups are scheduled, as --backup-to asks");
         for note in notes {
-            tracing::warn!(destination = self.uri, "{note}");
+            tracing::warn!(destination = self.uri, "--backup-to: {note}");
         }
         Ok(())
     }

@@ -170,7 +170,7 @@ fn rejects_invalid_settings_with_a_hint() {
         ("--data-dir /d --listen 192.0.2.1:7233", "Pass --insecure"),
         ("--data-dir /d --internal-listen 192.0.2.1:7234", "Pass --insecure"),
         (
-            "--data-dir /d --listen 0.0.0.0:7233 --insecure",
+            "--data-dir /d --listen 0.0.0.0:0 --insecure",
             "set --advertise HOST:PORT",
         ),
         (
@@ -213,6 +213,14 @@ fn wildcard_listener_uses_the_advertised_addresses() {
         (config.advertise.as_str(), config.internal_advertise.as_str()),
         ("n1.example:7233", "n1.example:7234")
     );
+}
+
+#[test]
+fn wildcard_listener_advertises_the_host_name_by_default() {
+    let config = config("--data-dir /d --listen 0.0.0.0:7233 --insecure");
+    let addresses = config.ok().map(|config| (config.advertise, config.internal_advertise));
+    let expected = host_name().map(|host| (format!("{host}:7233"), format!("{host}:7234")));
+    assert_eq!(addresses, expected);
 }
 
 #[test]
