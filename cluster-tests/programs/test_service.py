@@ -1,15 +1,16 @@
-"""A node as a system service: what it reports to systemd, and what root's commands leave in its directories."""
+"""A node as a system service: its reports to systemd, its directories after root's commands, and its addresses."""
 
 import os
 import shutil
 import socket
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 
-from harness import PROGRAM, TIMEOUT, Endpoint, Process, free_port, inherited_variables
+from harness import PROGRAM, TIMEOUT, Endpoint, Process, free_port, inherited_variables, until
 
 USER = 54321
 # The program and its libraries may be in a directory that only root can enter. The capability lets the user read them,
@@ -126,3 +127,26 @@ def test_a_node_that_waits_for_others_does_not_block_the_boot(service):
     with service.start() as node:
         assert "belongs to no cluster yet" in service.status_at("READY=1")
         service.stop(node)
+
+
+@pytest.mark.parametrize(("host_name", "address"), [("123456789012", "192.0.2.7"), ("314159265358", "fd00::7")])
+async def test_a_container_serves_at_its_only_address_although_its_id_is_a_number(tmp_path, host_name, address):
+    (tmp_path / "hosts").write_text(f"127.0.0.1 localhost\n{address} {host_name}\n")
+    prepare = f"""ip link set lo up; ip address add {address} dev lo; mount --bind "$0" /etc/hosts
+        {sys.executable} -c 'import socket; socket.sethostname("{host_name}")'; exec "$@" """
+    isolate = ["unshare", "--net", "--mount", "--uts", "sh", "-ec", prepare, tmp_path / "hosts"]
+    variables = inherited_variables() | {"BRISTLECONE_DATA_DIR": str(tmp_path / "data")}
+    api_address = f"[{address}]:7233" if ":" in address else f"{address}:7233"
+
+    with Process([*isolate, PROGRAM, "start", "--container"], tmp_path / "log", env=variables) as node:
+
+        def run(*arguments):
+            enter = ["nsenter", f"--target={node.pid}", "--net", "--mount", "--uts"]
+            command = [*enter, PROGRAM, *arguments]
+            return subprocess.run(command, env=variables, capture_output=True, text=True, timeout=TIMEOUT)
+
+        node.wait_until(lambda: "node started" in node.output(), "the start")
+        await until(lambda: run("ready").returncode == 0, "the node is ready")
+        members = run("cluster", "members", "--address", api_address)
+        assert api_address in members.stdout, members.stderr
+        assert "changes with its container" in run("cluster", "invite").stderr

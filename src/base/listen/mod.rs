@@ -6,6 +6,7 @@
 
 mod address;
 mod budget;
+mod own_host;
 mod pool;
 
 use std::io;
@@ -15,6 +16,7 @@ use tokio::net::{TcpListener, ToSocketAddrs};
 
 pub use address::host_of;
 pub use budget::{FileBudget, LIMIT_ADVISED as OPEN_FILES_ADVISED, LIMIT_MIN as OPEN_FILES_MIN};
+pub use own_host::{own_host, own_wildcard};
 pub use pool::{Pool, Slot, State, Usage};
 
 /// Connections that may wait to be accepted. A backlog of the default size, 128, overflows when all clients of a

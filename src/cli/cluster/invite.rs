@@ -7,7 +7,8 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use bristlecone_base::listen::host_of;
+use bristlecone_base::listen::{host_of, own_host};
+use bristlecone_base::platform::host_name;
 use bristlecone_node::server::container::PACKAGED_DATA_DIR;
 use bristlecone_objects::{BlobUri, Scheme};
 use serde_json::json;
@@ -150,8 +151,11 @@ impl Invitation {
         }
 
         let is_container_id = host.len() == CONTAINER_ID_DIGITS && host.chars().all(|c| c.is_ascii_hexdigit());
+        // A node whose container id is a number advertises the container's IP address instead.
+        let is_chosen = node.setting("advertise").is_some() || node.setting("internal-advertise").is_some();
+        let is_container_address = !is_chosen && host_name().is_none() && own_host().as_deref() == Some(host);
         ensure!(
-            !is_container_id,
+            !is_container_id && !is_container_address,
             "this node's address is {address}, which changes with its container, so other nodes would lose it; first \
              give the container a lasting name, with `hostname:` or BRISTLECONE_ADVERTISE"
         );

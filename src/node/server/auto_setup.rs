@@ -10,11 +10,11 @@
 mod tests;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use bristlecone_base::listen::host_of;
+use bristlecone_base::listen::{host_of, own_wildcard};
 use bristlecone_base::tls::{ClientAuth, TlsVersion};
 use bristlecone_engine::metadata::SYSTEM_NAMESPACE;
 use bristlecone_proto::time::{Units, duration, parse_duration};
@@ -329,7 +329,7 @@ fn apply_addresses(variables: &mut Variables, settings: &mut Settings) -> anyhow
     let ip = ip.transpose().map_err(anyhow::Error::msg).context("BIND_ON_IP")?;
     let port = variables.take_port("FRONTEND_GRPC_PORT")?;
     if ip.is_some() || port.is_some() {
-        let ip = ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        let ip = ip.unwrap_or_else(own_wildcard);
         settings.listen = Some(SocketAddr::new(ip, port.unwrap_or(API_PORT_DEFAULT)).to_string());
     }
 

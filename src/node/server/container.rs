@@ -1,13 +1,15 @@
 //! The defaults of `start --container`, which is the image's command.
 
+use std::net::SocketAddr;
 use std::path::Path;
 
+use bristlecone_base::listen::own_wildcard;
+
 use super::auto_setup;
-use super::settings::Settings;
+use super::settings::{API_PORT_DEFAULT, Settings};
 
 /// The data directory of the image and of the systemd unit.
 pub const PACKAGED_DATA_DIR: &str = "/var/lib/bristlecone";
-const LISTEN: &str = "0.0.0.0:7233";
 const UI_PORT: u16 = 8233;
 /// A container cannot find out the name of its Compose service, so its certificate has the usual names.
 const SERVICE_NAMES: [&str; 2] = ["temporal", "bristlecone"];
@@ -40,7 +42,9 @@ impl Settings {
         let data_dir = self.data_dir.as_deref().unwrap_or(Path::new(PACKAGED_DATA_DIR));
         let mut defaults = Self::default();
         defaults.data_dir = Some(data_dir.to_path_buf());
-        defaults.listen = Some(LISTEN.to_string());
+        if self.listen.is_none() {
+            defaults.listen = Some(SocketAddr::new(own_wildcard(), API_PORT_DEFAULT).to_string());
+        }
         defaults.ui_port = Some(UI_PORT);
         if self.join.is_none() && self.bootstrap_expect.is_none() {
             defaults.bootstrap = Some(true);

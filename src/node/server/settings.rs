@@ -14,9 +14,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bristlecone_api::console::ConsoleOptions;
 use bristlecone_base::config_file::read_file;
-use bristlecone_base::listen::host_of;
+use bristlecone_base::listen::{host_of, own_host};
 use bristlecone_base::memory::Plan;
-use bristlecone_base::platform::host_name;
 use bristlecone_base::tls::{ClientAuth, TlsOptions, TlsVersion};
 use bristlecone_base::traces::{Protocol, TraceOptions};
 use bristlecone_config as config;
@@ -571,9 +570,11 @@ impl Settings {
             .map(namespace)
             .collect::<anyhow::Result<Vec<_>>>()?;
         let advertise = self.advertise.or_else(|| {
-            let host = host_name()?;
             let port = listen.port();
-            (listen.ip().is_unspecified() && port != 0).then(|| format!("{host}:{port}"))
+            if !listen.ip().is_unspecified() || port == 0 {
+                return None;
+            }
+            Some(format!("{}:{port}", own_host()?))
         });
         let internal_advertise = self.internal_advertise.or_else(|| {
             let host = host_of(advertise.as_deref()?)?;

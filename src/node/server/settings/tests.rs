@@ -219,7 +219,7 @@ fn wildcard_listener_uses_the_advertised_addresses() {
 fn wildcard_listener_advertises_the_host_name_by_default() {
     let config = config("--data-dir /d --listen 0.0.0.0:7233 --insecure");
     let addresses = config.ok().map(|config| (config.advertise, config.internal_advertise));
-    let expected = host_name().map(|host| (format!("{host}:7233"), format!("{host}:7234")));
+    let expected = own_host().map(|host| (format!("{host}:7233"), format!("{host}:7234")));
     assert_eq!(addresses, expected);
 }
 
