@@ -139,7 +139,7 @@ need_static_rocksdb() {
   key=$({ "${CXX:-c++}" --version && echo "${rocksdb_flags[*]}"; } | cksum | cut -d ' ' -f 1)
   out=$tools/$(basename "$source")-$key
   if [ ! -e "$out/librocksdb.a" ]; then
-    say "compiling RocksDB, once (about four minutes on two cores)"
+    say "compiling RocksDB, once (4 to 10 minutes on two cores)"
     compile_rocksdb "$source" "$out" || { say "the unity build failed; cargo will compile RocksDB" && return 0; }
   fi
   export ROCKSDB_LIB_DIR=$out ROCKSDB_STATIC=1
@@ -246,7 +246,7 @@ server_path() { if [ "$1" = quick ]; then echo "$target/debug/bristlecone"; else
 # The next two functions take cargo's arguments that select targets.
 build_quick() {
   need_build_tools
-  [ -x "$(server_path quick)" ] || say "making the quick build (six to nine minutes on two cores, the first time)"
+  [ -x "$(server_path quick)" ] || say "making the quick build (5 to 15 minutes on two cores, the first time)"
   (cd "$root" && cargo build "${quick_build[@]}" "$@")
 }
 

@@ -42,14 +42,16 @@ class Comparison:
         return text + "".join(f" {NAMES[system]} had {count} pollers." for system, count in sorted(pollers))
 
     def orders_overview(self):
+        """The README's table: a row for each system, on the slowest disk, at our two lowest rates."""
+        sync_ms = max(self.disks)
+        rates = list(self.steps(OURS, sync_ms))[:2]
         rows = []
-        for sync_ms in self.disks:
-            for rate in list(self.steps(OURS, sync_ms))[:2]:
-                rows.append([disk_name(sync_ms), f"Median and p99 at {rate:g}/s", *self._cells(sync_ms, rate)])
-            peaks = [self._peak(system, sync_ms) for system in self.systems]
-            cells = [f"{number(peak)}/s" if peak else "not measured" for peak in peaks]
-            rows.append([disk_name(sync_ms), "Most orders finished", *cells])
-        return table(["Syncs", "", *(NAMES[system] for system in self.systems)], rows)
+        for system in self.systems:
+            latencies = [self._cell(self.steps(system, sync_ms), rate) for rate in rates]
+            peak = self._peak(system, sync_ms)
+            rows.append([NAMES[system], *latencies, f"{number(peak)}/s" if peak else "not measured"])
+        headings = [f"Median and p99 at {rate:g} orders/s" for rate in rates]
+        return table([f"Syncs: {disk_name(sync_ms).lower()}", *headings, "Most orders finished"], rows)
 
     def orders_latency(self):
         rows = []

@@ -119,6 +119,10 @@ def test_tables_show_overload_and_where_we_lose():
     }
     comparison = Comparison([{"system": system, "sync_ms": 0, "steps": each} for system, each in steps.items()])
 
+    assert comparison.orders_overview().splitlines()[2:] == [
+        "| Bristlecone | 30, 44 ms | overloaded: finishes 40/s | 40/s |",
+        "| Restate | 15, 40 ms | 20, 60 ms | 100/s |",
+    ]
     assert comparison.orders_latency().splitlines()[2:] == [
         "| Fast | 10/s | 30, 44 ms | 15, 40 ms |",
         "| Fast | 50/s | overloaded: finishes 40/s | 20, 60 ms |",

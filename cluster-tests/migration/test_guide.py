@@ -1,4 +1,4 @@
-"""Runs the commands of the guide "Moving from Temporal", and checks that its tables name things that exist."""
+"""Runs the commands of the guide "Moving from Temporal", and checks that its reference names things that exist."""
 
 import os
 import re
@@ -7,11 +7,12 @@ import subprocess
 from harness import PROGRAM, ROOT, TIMEOUT, until
 
 GUIDE = (ROOT / "docs/start/moving-from-temporal.md").read_text()
+DETAILS = (ROOT / "docs/reference/migration.md").read_text()
 
 
 def last_column(heading):
     """Returns the code in the last column of the table under a heading."""
-    section = GUIDE.split(f"## {heading}\n")[1].split("\n## ")[0]
+    section = DETAILS.split(f"## {heading}\n")[1].split("\n## ")[0]
     rows = [line.split(" | ")[-1] for line in section.splitlines() if line.startswith("| `")]
     return [code for row in rows for code in re.findall("`(.*?)`", row)]
 

@@ -1,4 +1,4 @@
-"""`scripts/cluster`, as the README uses it."""
+"""`scripts/cluster`, as the README and docs/start/failover.md use it."""
 
 import json
 import re

@@ -290,7 +290,7 @@ mod monitoring {
 mod deploy {
     use super::*;
 
-    #[tier(ci, in_memory, needs(helm, openssl, python_packages, temporal_cli))]
+    #[tier(ci, in_memory, needs(helm, openssl, python_packages, root, temporal_cli))]
     fn ci() {
         run(&mut pytest("deploy", "ci"));
     }

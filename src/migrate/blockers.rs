@@ -131,8 +131,8 @@ mod tests {
 
     #[test]
     fn the_guide_has_each_blocker_once_with_the_flags_of_its_remedy() {
-        let guide = include_str!("../../docs/start/moving-from-temporal.md");
-        let (_, section) = guide.split_once("### What cannot move\n").unwrap();
+        let guide = include_str!("../../docs/reference/migration.md");
+        let (_, section) = guide.split_once("## What cannot move\n").unwrap();
         let (section, _) = section.split_once("\n#").unwrap();
 
         let mut documented = Vec::new();
