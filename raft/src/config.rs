@@ -79,6 +79,8 @@ pub struct RaftConfig {
     /// The limit on the retained log bytes for all groups together. The log needs memory for each entry, and a file for
     /// each segment.
     pub keep_log_total_bytes: u64,
+    /// The log's files are replaced at this interval, which removes the bytes of purged entries from the disk.
+    pub log_erasure_interval: Duration,
     /// Size of the first files of a snapshot. The later files of a large snapshot are larger.
     pub snapshot_file_bytes_min: u64,
     /// Size of one snapshot chunk.
@@ -129,6 +131,7 @@ impl Default for RaftConfig {
             // exporting a stored byte. So the log is the cheaper way to catch up even if it is larger than the rows.
             keep_log_per_stored_byte: 2,
             keep_log_total_bytes: 16 << 30,
+            log_erasure_interval: Duration::from_secs(24 * 3_600),
             snapshot_file_bytes_min: 8 << 20,
             snapshot_chunk_bytes: 1 << 20,
             snapshot_pause_per_kib: Duration::ZERO,

@@ -41,6 +41,7 @@ use tokio::task::AbortHandle;
 
 use crate::config::RaftConfig;
 use crate::cursor::EpochId;
+use crate::erasure::erase_log_periodically;
 use crate::error::{Error, UnsupportedLevel};
 use crate::gate::ProposalGate;
 use crate::group::{Core, Group, Inner, Leadership, fatal_reason};
@@ -177,6 +178,7 @@ impl Groups {
             let background_tasks = [
                 tasks.spawn(flush_and_purge(self.clone())),
                 tasks.spawn(run_ticker(self.clone(), config.heartbeat)),
+                tasks.spawn(erase_log_periodically(self.clone())),
             ];
             self.node.background_tasks.lock().extend(background_tasks);
             self.node

@@ -17,6 +17,7 @@ mod cold_start;
 mod config;
 mod cursor;
 mod entry;
+mod erasure;
 mod error;
 mod frame;
 mod gate;

@@ -12,6 +12,8 @@
 //!   The leader tells the followers this index, so that the next leader has the entries too.
 //! - An index that keeps the most recent entries, so that a replica can catch up after a short outage. This margin is
 //!   limited by size and by age.
+//!
+//! An operator can have a log purged further (`erasure.rs`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -115,20 +117,7 @@ impl Purger {
 
     /// Purges one group's log as far as is safe.
     pub async fn purge(&mut self, group: &Group, config: &RaftConfig, room: Room) -> Result<(), Error> {
-        let tasks = &group.inner.link.snapshots.tasks;
-        let durable = match planted!(PurgeAboveFlushed) {
-            true => group.applied(),
-            false => group
-                .inner
-                .shared
-                .persisted(tasks)
-                .await?
-                .last_log_id
-                .map_or(0, |id| id.index),
-        };
-        // A split can write the child's rows while the child is open as an empty replica, which has applied nothing.
-        // Until that replica is reopened, the store is ahead of it, so never purge past its applied index.
-        let durable = durable.min(group.applied());
+        let durable = durable_index(group).await?;
         let watermarks = self.watermarks.entry(group.id()).or_default();
         let now = FlushWatermark {
             index: durable,
@@ -198,6 +187,24 @@ impl Room {
     }
 }
 
+/// Returns the index up to which the group's rows would survive a crash.
+pub(crate) async fn durable_index(group: &Group) -> Result<u64, Error> {
+    let tasks = &group.inner.link.snapshots.tasks;
+    let durable = match planted!(PurgeAboveFlushed) {
+        true => group.applied(),
+        false => group
+            .inner
+            .shared
+            .persisted(tasks)
+            .await?
+            .last_log_id
+            .map_or(0, |id| id.index),
+    };
+    // A split can write the child's rows while the child is open as an empty replica, which has applied nothing.
+    // Until that replica is reopened, the store is ahead of it, so never purge past its applied index.
+    Ok(durable.min(group.applied()))
+}
+
 /// Records a watermark. If a counter went backwards, the replica was removed and added again, so older watermarks are
 /// dropped.
 fn record_watermark(watermarks: &mut VecDeque<FlushWatermark>, now: FlushWatermark) {
@@ -226,14 +233,17 @@ fn target(
     let is_purgeable = |watermark: &&FlushWatermark| {
         now.bytes - watermark.bytes >= config.keep_log_bytes || now.at - watermark.at >= old
     };
-    let mut upto = watermarks.iter().rev().find(is_purgeable)?.index;
-    if let Some(index) = group.inner.shared.kept_after() {
-        upto = upto.min(index);
-    }
+    let upto = watermarks.iter().rev().find(is_purgeable)?.index;
+    Some(upto.min(pinned_after(group)))
+}
+
+/// Returns the index after which a snapshot in transfer or a backup needs the entries, or `u64::MAX`.
+pub(crate) fn pinned_after(group: &Group) -> u64 {
+    let mut upto = group.inner.shared.kept_after().unwrap_or(u64::MAX);
     if !planted!(EntriesPurgedBeforeBackup) {
         upto = upto.min(group.inner.kept_for_backup.load(Ordering::Relaxed));
     }
-    Some(upto)
+    upto
 }
 
 /// Returns the index after which this node keeps the entries for other replicas. `is_new_leader` says that this
@@ -295,7 +305,7 @@ fn needed_by_replicas(group: &Group, purged: u64, is_new_leader: bool, config: &
 }
 
 /// Purges the log up to `upto`. openraft only purges up to a snapshot, so this first builds a metadata-only one.
-async fn purge_up_to(group: &Group, upto: u64) -> Result<(), Error> {
+pub(crate) async fn purge_up_to(group: &Group, upto: u64) -> Result<(), Error> {
     let core = &group.inner.core;
     core.trigger().snapshot().await.map_err(|_| Error::Stopped)?;
     let mut snapshot = core.watch_snapshot_progress();
@@ -339,5 +349,18 @@ mod tests {
             watermarks.iter().map(|watermark| watermark.index).collect::<Vec<_>>(),
             [3]
         );
+    }
+
+    #[test]
+    fn the_documented_bounds_of_deletion_are_the_defaults() {
+        let page = include_str!("../../docs/operate/deletion.md");
+        let config = RaftConfig::default();
+        // An entry waits for a flush, and that flush must then reach the age at which it is purged.
+        let minutes = (config.flush_interval * (WATERMARK_AGE_MAX + 2)).as_secs() / 60;
+        let hours = config.log_erasure_interval.as_secs() / 3_600;
+        let days = bristlecone_storage::state::ERASURE_INTERVAL.as_secs() / 86_400;
+        assert!(page.contains(&format!("| The Raft log | {hours} hours and {minutes} minutes")));
+        assert!(page.contains(&format!("| The store's data files | {days} days")));
+        assert!(page.contains(&format!("within about {days} days")));
     }
 }

@@ -46,9 +46,9 @@ pub(super) const VERBS: &[(&str, &str)] = &[
 
 /// The verbs and reports that belong to one noun.
 const OWN_VERBS: &str = "\
-    abort clone configure confirm cutover drain finalize health hold init invite join leave lock members move \
-    plan prune rebalance rebuild recover release relocate remove repair-clock resume run schedule soft-delete split \
-    start take-over transfer-leader undelete undo undrain usage validate whoami";
+    abort clone configure confirm cutover drain erase-deleted finalize health hold init invite join leave lock \
+    members move plan prune rebalance rebuild recover release relocate remove repair-clock resume run schedule \
+    soft-delete split start take-over transfer-leader undelete undo undrain usage validate whoami";
 
 const WITHOUT_NOUN: [&str; 7] = [
     "start",

@@ -177,6 +177,15 @@ Exit codes:
   1  The check could not be completed
   2  Replicas differ, or some were down or lagging";
 
+pub(super) const CLUSTER_ERASE_DELETED: &str = "\
+Examples:
+  # Erase what has been deleted so far
+  bristlecone cluster erase-deleted
+
+Exit codes:
+  0  Every member has finished
+  1  Some members have not finished in time, or the command failed";
+
 pub(super) const CLUSTER_REPAIR_CLOCK: &str = "\
 Examples:
   # See how far the cluster's time is ahead, and which runs that affects

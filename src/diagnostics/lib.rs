@@ -2,7 +2,7 @@
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | [`node`] | Builds this node's status report, fetches the reports of other nodes, and compares replicas |
+//! | [`node`] | Builds this node's status report, fetches those of others, compares replicas, and erases data |
 //! | [`cluster_status`] | Derives the cluster's state and problems from those reports, without any I/O |
 //! | [`doctor`] | Measures disks, links and settings for `bristlecone doctor` |
 

@@ -6,6 +6,7 @@
 //! leadership of a local group, because the status must list each transfer for as long as it is in progress.
 
 mod comparison;
+mod erasure;
 mod reports;
 
 use std::collections::BTreeMap;
@@ -132,6 +133,7 @@ pub struct ClusterControl {
     base_seen: Mutex<Option<(u64, Instant)>>,
     /// The target of each [`AnnouncedTransfer`].
     transfer_targets: Mutex<Vec<u64>>,
+    erasures: erasure::Erasures,
 }
 
 /// Shows a leadership transfer in this node's status until it is dropped, so that a drain of its target waits for it.
@@ -174,6 +176,7 @@ impl ClusterControl {
             splits_seen: Mutex::default(),
             base_seen: Mutex::default(),
             transfer_targets: Mutex::default(),
+            erasures: erasure::Erasures::default(),
         }
     }
 

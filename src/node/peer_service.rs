@@ -389,6 +389,7 @@ impl PeerService {
             }
             request::Kind::HashRows(hash) => self.control.serve_hash_rows(hash).await,
             request::Kind::RepairReplica(repair) => self.control.serve_repair_replica(repair),
+            request::Kind::EraseDeleted(id) => response::Kind::ErasureStatus(self.control.serve_erasure(id)),
             request::Kind::ReadSnapshot(_) => response::Kind::Failed(reply::plain(
                 reply::code::UNIMPLEMENTED,
                 "snapshots are sent through Raft",

@@ -49,6 +49,7 @@ NOT_WAYS = {
     "moves the clock of the test server": """
         LockTimeSkipping UnlockTimeSkipping Sleep SleepUntil UnlockTimeSkippingWithSleep""",
     "sets the time of shards back, and adds nothing to a run": "RepairClock",
+    "removes from the disks only what is deleted already": "EraseDeleted",
     "only reads": """
         ListClusters GetNexusEndpoint ListNexusEndpoints ListEndpointCallers ListJoinTokens ListApiKeys DescribeCa
         Diagnose CollectDetails CheckReplicas""",

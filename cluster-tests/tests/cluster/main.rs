@@ -23,6 +23,7 @@ mod connections;
 mod copies;
 mod corruption;
 mod data_directory;
+mod deletion;
 mod disasters;
 mod discovery;
 mod dns;

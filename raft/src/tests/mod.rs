@@ -6,6 +6,7 @@ mod crashes;
 mod distance;
 mod elections;
 mod epochs;
+mod erasure;
 mod faults;
 mod feature_levels;
 mod gate;

@@ -4,6 +4,7 @@ mod ca;
 pub(super) mod client;
 mod configure;
 mod drain;
+mod erase_deleted;
 mod health;
 mod hold;
 mod invite;
@@ -55,6 +56,12 @@ pub(super) enum Command {
     /// A node whose data differs from the majority restarts and repairs itself.
     #[command(after_help = help::CLUSTER_VERIFY)]
     Verify(verify::Args),
+    /// Remove the remains of deleted workflows from the disks of all members now.
+    ///
+    /// Each member replaces the files of its log and rewrites its store, while it keeps serving. No workflow is deleted
+    /// or changed, and the command is safe to interrupt and to repeat. See docs/operate/deletion.md.
+    #[command(after_help = help::CLUSTER_ERASE_DELETED)]
+    EraseDeleted(erase_deleted::Args),
     /// Print the settings with which new nodes join this cluster.
     ///
     /// Run this where a node runs. The output is a file of environment variables, with this node's address, its
@@ -137,6 +144,7 @@ pub(super) fn run(command: Command) -> anyhow::Result<Outcome> {
             Command::Members(target) => members::run(target).await,
             Command::Health(args) => health::run(args).await,
             Command::Verify(args) => verify::run(args).await,
+            Command::EraseDeleted(args) => erase_deleted::run(args).await,
             Command::Invite(args) => invite::run(&args),
             Command::Join(args) => join::run(args).await,
             Command::Drain(args) => drain::run(args).await,

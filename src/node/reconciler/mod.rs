@@ -107,6 +107,7 @@ pub(super) fn spawn(
     tasks.spawn_service("heartbeats", monitor::send_heartbeats(ctx.clone()));
     tasks.spawn_service("membership", track_members(ctx.clone()));
     tasks.spawn_service("disk monitor", space::watch_disk(ctx.clone()));
+    tasks.spawn_service("erasures", ctx.control.clone().run_erasures());
     tasks.spawn_service("usage reports", space::report_usage(ctx.clone()));
     tasks.spawn_service("quorum monitor", quorum::watch(ctx.clone()));
     tasks.spawn_service("readiness", readiness::watch(ctx.clone()));

@@ -6,7 +6,8 @@
 //! A file is never renamed once it has its final name, `<number>.seg`. Files are reused, so a file's first batch
 //! records which segment the file currently holds. A new file is zero-filled and synced before it gets its final name,
 //! so later writes never change file metadata. A reused file is not cleared: the numbers of the batches, which are the
-//! log's units of writing, distinguish its stale data from new data.
+//! log's units of writing, distinguish its stale data from new data. A *retired* file is deleted instead of being
+//! reused (`erasure.rs`).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -76,6 +77,8 @@ pub(super) struct Files {
     spares: Mutex<Spares>,
     /// Total size of all segment files.
     bytes: AtomicU64,
+    /// The files with a lower number are retired.
+    retired_below: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -129,6 +132,7 @@ impl Files {
                 dir,
                 spares,
                 bytes: AtomicU64::new(bytes),
+                retired_below: AtomicU64::new(0),
             },
             found,
         ))
@@ -163,7 +167,7 @@ impl Files {
     pub(super) fn take(&self, bytes: u64) -> io::Result<Arc<SegmentFile>> {
         let is_being_read =
             |spare: &Arc<SegmentFile>| Arc::strong_count(spare) > 1 && !planted!(SegmentReusedDuringRead);
-        let fits = |spare: &Arc<SegmentFile>| spare.bytes == bytes && !is_being_read(spare);
+        let fits = |spare: &Arc<SegmentFile>| self.is_reusable(spare, bytes) && !is_being_read(spare);
         let mut spares = self.spares.lock();
         if let Some(at) = spares.files.iter().position(fits) {
             return Ok(spares.files.swap_remove(at));
@@ -179,7 +183,13 @@ impl Files {
 
     /// Creates a spare file unless there already is one of length `bytes`.
     pub(super) fn prepare(&self, bytes: u64) -> io::Result<()> {
-        if self.spares.lock().files.iter().any(|spare| spare.bytes == bytes) {
+        if self
+            .spares
+            .lock()
+            .files
+            .iter()
+            .any(|spare| self.is_reusable(spare, bytes))
+        {
             return Ok(());
         }
         let file = self.create(bytes)?;
@@ -191,8 +201,9 @@ impl Files {
     pub(super) fn trim(&self, kept: usize, bytes: u64) -> io::Result<()> {
         let mut fitting = 0;
         let surplus = |spare: &mut Arc<SegmentFile>| {
-            fitting += usize::from(spare.bytes == bytes);
-            spare.bytes != bytes || fitting > kept
+            let is_reusable = self.is_reusable(spare, bytes);
+            fitting += usize::from(is_reusable);
+            !is_reusable || fitting > kept
         };
         let surplus: Vec<_> = self.spares.lock().files.extract_if(.., surplus).collect();
         for file in &surplus {
@@ -200,6 +211,32 @@ impl Files {
             self.bytes.fetch_sub(file.bytes, Ordering::Relaxed);
         }
         Ok(())
+    }
+
+    /// Retires all existing files, and returns the number of the next file.
+    pub(super) fn retire_all(&self) -> u64 {
+        let spares = self.spares.lock();
+        self.retired_below.store(spares.next_name, Ordering::Relaxed);
+        spares.next_name
+    }
+
+    /// Returns whether all files with a number below `first_kept` are durably deleted.
+    pub(super) fn are_deleted_below(&self, first_kept: u64) -> io::Result<bool> {
+        let names = self.vfs.list(&self.dir)?;
+        if names
+            .iter()
+            .any(|name| parse_name(name).is_some_and(|(number, _)| number < first_kept))
+        {
+            return Ok(false);
+        }
+        self.vfs.sync_dir(&self.dir)?;
+        Ok(true)
+    }
+
+    /// Returns whether `spare` can hold a segment of length `bytes`.
+    fn is_reusable(&self, spare: &SegmentFile, bytes: u64) -> bool {
+        let retired_below = self.retired_below.load(Ordering::Relaxed);
+        spare.bytes == bytes && spare.number().map_or(0, u64::from) >= retired_below
     }
 
     fn create(&self, bytes: u64) -> io::Result<Arc<SegmentFile>> {

@@ -77,7 +77,7 @@ fn prepare(shared: &Shared) -> Result<(), LogError> {
 }
 
 /// Returns whether the disk has room for fewer than four more segment files.
-fn is_disk_short(shared: &Shared) -> bool {
+pub(super) fn is_disk_short(shared: &Shared) -> bool {
     shared.files.free_bytes() < 4 * shared.options.segment_bytes
 }
 

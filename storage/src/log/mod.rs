@@ -25,7 +25,8 @@
 //!
 //! Segments are numbered consecutively, and each begins with a checkpoint of every group's metadata. The oldest segment
 //! is freed once it has no live entries (`segments`); `gc` relocates entries to make that happen. When the log is
-//! opened, `recover` and `replay` rebuild the in-memory state from the records.
+//! opened, `recover` and `replay` rebuild the in-memory state from the records. `erasure` replaces all files, to remove
+//! the bytes of purged entries.
 //!
 //! # Crash recovery
 //!
@@ -47,6 +48,7 @@
 //! | any step of recovery | the same data as before | the next open repeats the step |
 
 mod batch;
+mod erasure;
 mod error;
 mod files;
 mod gc;
@@ -248,20 +250,10 @@ impl Log {
             }),
         };
         if created {
-            log.begin().await?;
+            // Persist the start of the first segment, so that an empty log can be distinguished from a deleted one.
+            log.durably(State::begin).await?;
         }
         Ok(log)
-    }
-
-    /// Persists the start of the first segment, so that an empty log can be distinguished from a deleted one.
-    async fn begin(&self) -> Result<(), LogError> {
-        let (done, begun) = tokio::sync::oneshot::channel();
-        let callback: Done = Box::new(move |result| drop(done.send(result)));
-        self.submit(callback, |state| {
-            state.begin();
-            Ok(())
-        });
-        begun.await.unwrap_or(Err(LogError::Closed))
     }
 
     /// Returns whether opening the log created it.

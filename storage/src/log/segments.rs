@@ -20,6 +20,8 @@ pub(super) struct Segments {
     live_bytes: u64,
     /// Whether the disk may have no space for further segments.
     pub(super) is_disk_short: bool,
+    /// The segments before this one are compacted however full they are (`erasure.rs`).
+    pub(super) abandoned_below: u64,
 }
 
 #[derive(Debug)]
@@ -98,9 +100,14 @@ impl Segments {
         oldest.remove().file
     }
 
-    /// Returns whether the oldest segment should be compacted. That is the case when the total size of the segments in
-    /// use exceeds `2 * live bytes + 4 * segment size`. While the disk is nearly full, the 4 becomes 1.
-    pub(super) fn is_sparse(&self) -> bool {
+    /// Returns whether the oldest segment should be compacted.
+    pub(super) fn needs_compaction(&self) -> bool {
+        self.first().is_some_and(|first| first < self.abandoned_below) || self.is_sparse()
+    }
+
+    /// Returns whether the total size of the segments in use exceeds `2 * live bytes + 4 * segment size`. While the
+    /// disk is nearly full, the 4 becomes 1.
+    fn is_sparse(&self) -> bool {
         let newest = self.used.values().next_back().map_or(0, |segment| segment.bytes);
         let used: u64 = self.used.values().map(|segment| segment.bytes).sum();
         used > 2 * self.live_bytes + if self.is_disk_short { 1 } else { 4 } * newest

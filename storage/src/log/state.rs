@@ -255,6 +255,18 @@ impl State {
         self.reserve(0);
     }
 
+    /// Begins a new segment, and has the live entries of all earlier ones relocated.
+    pub(super) fn abandon_segments(&mut self) {
+        if !self.open_batch.is_empty() {
+            let last = self.take_open_batch();
+            self.ready.push_back(last);
+        }
+        let number = self.next_number;
+        self.next_number += 1;
+        self.begin_segment(number);
+        self.segments.abandoned_below = self.head;
+    }
+
     /// Appends a record to the open batch.
     fn put(&mut self, group: u64, record: &Record<'_>) -> Location {
         self.reserve(record.encoded_len_max());
@@ -353,7 +365,7 @@ impl State {
             }
             self.free(&mut finished.freed);
             self.trim_tail();
-            finished.needs_gc = batch.begins_segment || !finished.freed.is_empty() || self.segments.is_sparse();
+            finished.needs_gc = batch.begins_segment || !finished.freed.is_empty() || self.segments.needs_compaction();
         }
         self.recycled = Some(batch.recycle());
         finished
@@ -405,7 +417,7 @@ impl State {
 
     /// Returns about `bytes` of entries to relocate from the oldest segment, or none if relocation is not due.
     pub(super) fn relocation_candidates(&self, bytes: usize) -> Vec<(u64, u64, Location)> {
-        if self.moving > 0 || !self.segments.is_sparse() {
+        if self.moving > 0 || !self.segments.needs_compaction() {
             return Vec::new();
         }
         let Some(oldest) = self.segments.first().filter(|oldest| *oldest < self.synced_segment) else {

@@ -29,8 +29,8 @@ pub use hash::{hash_row, state_hash};
 #[cfg(any(test, feature = "simulation"))]
 pub use model::{ModelOptions, ModelStore};
 pub use range::KeyRange;
-pub use rocks::{RocksOptions, RocksStore, is_store_file};
+pub use rocks::{ERASURE_INTERVAL, RocksOptions, RocksStore, is_store_file};
 pub use store::{
-    Activity, Cursor, Direction, EmptyRangeCheck, Limit, Page, Read, SnapshotFile, SnapshotPart, StateStore, Usage,
-    View, Visitor,
+    Activity, Cursor, Direction, EmptyRangeCheck, ErasureProgress, Limit, Page, Read, SnapshotFile, SnapshotPart,
+    StateStore, Usage, View, Visitor,
 };

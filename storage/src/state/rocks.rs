@@ -17,6 +17,7 @@
 //! Every error stops the store permanently, except for a corrupt block found by a read and a failure to write a
 //! snapshot. RocksDB's automatic recovery from background errors is disabled, so a failed operation is never retried.
 
+mod erasure;
 mod garbage;
 mod integrity;
 mod messages;
@@ -45,6 +46,7 @@ use rocksdb::{
     BottommostLevelCompaction, Cache, CompactOptions, DB, DBRawIterator, Env, IngestExternalFileOptions, Options,
     ReadOptions, ReadTier, Snapshot, properties,
 };
+use tokio::sync::watch;
 
 use super::batch::{Batch, BatchBuilder};
 use super::buffer::Overlay;
@@ -53,7 +55,8 @@ use super::keys;
 use super::range::KeyRange;
 use super::snapshot;
 use super::store::{
-    Activity, Cursor, Direction, EmptyRangeCheck, Read, SnapshotFile, SnapshotPart, StateStore, Usage, View, Visitor,
+    Activity, Cursor, Direction, EmptyRangeCheck, ErasureProgress, Read, SnapshotFile, SnapshotPart, StateStore, Usage,
+    View, Visitor,
 };
 use crate::fatal::is_disk_full;
 use crate::vfs::{RealVfs, Vfs};
@@ -66,6 +69,7 @@ use sst::SstSink;
 use throttle::CompactionThrottle;
 use writer::BufferedWriter;
 
+pub use erasure::ERASURE_INTERVAL;
 pub use integrity::is_store_file;
 pub use tuning::RocksOptions;
 
@@ -500,6 +504,14 @@ impl StateStore for RocksStore {
         self.check_running()?;
         // Draining is enough here, because the compaction flushes the drained rows once the disk has the space.
         self.drain().map(|()| self.reclaimer.request(KeyRange::all()))
+    }
+
+    fn erase(&self) -> Result<watch::Receiver<ErasureProgress>> {
+        self.flush()?;
+        if self.directory.is_none() {
+            return Ok(watch::channel(ErasureProgress::Finished).1);
+        }
+        Ok(self.reclaimer.erase())
     }
 
     fn verify(&self) -> Result<()> {

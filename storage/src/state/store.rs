@@ -23,6 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::watch;
 
 use super::batch::Batch;
 use super::error::Result;
@@ -260,6 +261,16 @@ pub trait StateStore: Read + Sync + 'static {
         self.flush()
     }
 
+    /// Begins to rewrite the data files in the background, until none contains a row that was deleted or overwritten
+    /// before the call. Blocks no write. The channel closes early if the store closes or a later call takes over.
+    ///
+    /// # Errors
+    /// As for [`StateStore::write`].
+    fn erase(&self) -> Result<watch::Receiver<ErasureProgress>> {
+        self.flush()?;
+        Ok(watch::channel(ErasureProgress::Finished).1)
+    }
+
     /// Scrubs the store: reads all data from disk and verifies its checksums.
     ///
     /// # Errors
@@ -304,6 +315,19 @@ pub trait StateStore: Read + Sync + 'static {
     fn blocked_for(&self) -> Duration {
         Duration::ZERO
     }
+}
+
+/// The state of a [`StateStore::erase`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErasureProgress {
+    /// Compactions are running.
+    Rewriting,
+    /// A view, a cursor or a scrub still uses old rows or files.
+    WaitingForReaders,
+    /// The disk has no room for the new files.
+    WaitingForSpace,
+    /// The old files are deleted.
+    Finished,
 }
 
 /// The flushes, compactions and block cache lookups of a store. Totals start when the store is opened.

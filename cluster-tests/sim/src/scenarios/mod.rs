@@ -18,6 +18,7 @@ mod concurrency;
 mod deferred_follower;
 mod deployments;
 mod early_offers;
+mod erasure;
 mod export;
 mod fifty_nodes;
 mod floods;
@@ -138,6 +139,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("retention-in-shared-slot", Some(Bug::SweepSkipsNamespaces)),
     ("retention-by-outcome", Some(Bug::ShortestRetentionForAll)),
     ("retention-by-outcome", Some(Bug::LongestRetentionForAll)),
+    ("erasure-under-faults", None),
     ("task-queue-list", None),
     ("busy-worker-without-heartbeats", None),
     ("batch-without-known-workers", None),
@@ -361,6 +363,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "long-queue-after-failover" => backlogs::long_queue(&TestCluster::new(seed, 1).await?).await,
             "long-outbox-after-failover" => backlogs::long_outbox(&TestCluster::new(seed, 1).await?).await,
             "retention-in-shared-slot" => backlogs::shared_slot(&TestCluster::new(seed, 1).await?).await,
+            "erasure-under-faults" => erasure::under_faults(&TestCluster::new(seed, 3).await?).await,
             "retention-by-outcome" => retention::by_outcome(&TestCluster::new(seed, 1).await?).await,
             "batch-without-known-workers" => {
                 task_queues::job_without_known_workers(&TestCluster::new(seed, 1).await?).await

@@ -63,6 +63,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Share of the store that the current scrub has verified. 1 between scrubs.",
     )
     .on_first_use(),
+    gauge(
+        "storage_erasure_age_seconds",
+        "Seconds since the last finished erasure began. Rows deleted before then have left the store's data files.",
+    )
+    .on_first_use(),
     counter("storage_flushed_bytes", "Bytes that flushes wrote."),
     counter("storage_compacted_bytes", "Bytes that compactions wrote."),
     gauge(

@@ -303,5 +303,7 @@ mod tests {
             journal.replay().unwrap();
         }
         assert_eq!(disk.list(&journal.dir).unwrap().len(), 1);
+        let page = include_str!("../../../../docs/operate/deletion.md");
+        assert!(page.contains(&format!("Its journal: {FILES_MAX} restore points")));
     }
 }

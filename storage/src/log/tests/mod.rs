@@ -3,6 +3,7 @@
 mod at_rest;
 mod corruption;
 mod crash;
+mod erasure;
 mod operations;
 mod real;
 mod segments;

@@ -73,8 +73,7 @@ impl Sizes {
         if self.blob_garbage == 0 || (self.blob_garbage * 100 < self.blobs * percent && !is_needed) {
             return Round::default();
         }
-        // The live values are copied before their files are freed, so use at most a quarter of the free space.
-        let mut room = ROUND_BYTES.max(2 * self.tables).min(self.free / 4);
+        let mut room = self.round_bytes();
         let fitting = files().into_iter().map_while(|bytes| {
             room = room.checked_sub(bytes)?;
             Some(())
@@ -86,6 +85,12 @@ impl Sizes {
             files: fitting.count(),
             is_forced,
         }
+    }
+
+    /// Returns the total size of the blob files that one round may empty.
+    pub fn round_bytes(&self) -> u64 {
+        // The live values are copied before their files are freed, so use at most a quarter of the free space.
+        ROUND_BYTES.max(2 * self.tables).min(self.free / 4)
     }
 }
 

@@ -30,7 +30,7 @@ pub fn is_store_file(name: &str) -> bool {
         None if is_number(stem) => matches!(extension, "sst" | "blob" | "log" | "dbtmp"),
         None => matches!(
             name,
-            CURRENT | WATERMARK | super::scrub::POSITION_FILE | "IDENTITY" | "LOCK"
+            CURRENT | WATERMARK | super::scrub::POSITION_FILE | super::erasure::TIME_FILE | "IDENTITY" | "LOCK"
         ),
     }
 }

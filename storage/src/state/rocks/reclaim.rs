@@ -1,7 +1,8 @@
 //! Frees the disk space of deleted rows in the background, and keeps compactions within the free space.
 //!
 //! A *purge* here is a deletion of many rows, for example by retention. A *view* is a reader's RocksDB snapshot. A
-//! *round* is the set of the oldest blob files that compactions currently empty.
+//! *round* is the set of the oldest blob files that compactions currently empty. An *erasure* rewrites all files,
+//! whatever that frees (`erasure.rs`).
 //!
 //! # Contract
 //! This module only runs compactions, so it changes no row and blocks no write. Compacting a range frees its table
@@ -23,14 +24,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
+use metrics::gauge;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
+use tokio::sync::watch;
 
+use super::erasure::{self, ERASURE_INTERVAL, Erasure, Step};
 use super::garbage::{self, Round, Sizes, Table};
 use super::scrub::divide_keys;
 use super::tuning::{RocksOptions, flush_triggers};
 use crate::state::range::KeyRange;
+use crate::state::store::ErasureProgress;
 use crate::vfs::{RealVfs, Vfs};
 
 /// The marker file. It is not synced, because losing it only leaves the space to RocksDB's own compactions.
@@ -47,7 +52,12 @@ const PART_BYTES_MAX: u64 = 512 << 20;
 /// The thread that reclaims space. Dropping this stops it, along with all other background work of the database.
 pub(super) struct Reclaimer {
     db: Arc<DB>,
-    thread: Option<(mpsc::Sender<Deletion>, JoinHandle<()>)>,
+    thread: Option<(mpsc::Sender<Request>, JoinHandle<()>)>,
+}
+
+enum Request {
+    Compact(Deletion),
+    Erase(Erasure),
 }
 
 /// A range with deleted rows, and a sequence number at which they are gone.
@@ -67,7 +77,7 @@ impl Reclaimer {
         let mut worker = Worker::new(Arc::clone(&db), directory, is_on_disk, options, flushes);
         worker.limit_compactions(worker.free_bytes());
         if is_on_disk && worker.directory.join(MARKER).exists() {
-            drop(sender.send((KeyRange::all(), 0)));
+            drop(sender.send(Request::Compact((KeyRange::all(), 0))));
         }
         let thread = thread::Builder::new()
             .name("state-reclaim".into())
@@ -81,8 +91,17 @@ impl Reclaimer {
     /// Queues a range whose deletion has reached RocksDB.
     pub fn request(&self, range: KeyRange) {
         if let Some((sender, _)) = &self.thread {
-            drop(sender.send((range, self.db.latest_sequence_number())));
+            drop(sender.send(Request::Compact((range, self.db.latest_sequence_number()))));
         }
+    }
+
+    /// Begins an erasure of the deletions that have been flushed. It replaces an erasure that is in progress.
+    pub fn erase(&self) -> watch::Receiver<ErasureProgress> {
+        let (progress, receiver) = watch::channel(ErasureProgress::Rewriting);
+        if let Some((sender, _)) = &self.thread {
+            drop(sender.send(Request::Erase(Erasure::new(&self.db, progress))));
+        }
+        receiver
     }
 }
 
@@ -115,6 +134,9 @@ struct Worker {
     /// Whether requested work is unfinished.
     is_urgent: bool,
     purge: Purge,
+    erasure: Option<Erasure>,
+    /// When the last finished erasure began.
+    erased: SystemTime,
 }
 
 /// The tombstones that purges have left, as of when the table files had `table_bytes`.
@@ -131,6 +153,8 @@ struct Purge {
 impl Worker {
     fn new(db: Arc<DB>, directory: PathBuf, is_on_disk: bool, options: RocksOptions, flushes: bool) -> Self {
         Self {
+            erasure: None,
+            erased: erasure::last_began(&directory),
             db,
             directory,
             is_on_disk,
@@ -151,11 +175,18 @@ impl Worker {
         }
     }
 
-    fn run(mut self, requests: &mpsc::Receiver<Deletion>) {
+    fn run(mut self, requests: &mpsc::Receiver<Request>) {
         let mut pause = CHECK_INTERVAL;
         loop {
             match requests.recv_timeout(pause) {
-                Ok(deletion) => self.waiting.extend(requests.try_iter().chain([deletion])),
+                Ok(first) => {
+                    for request in std::iter::once(first).chain(requests.try_iter()) {
+                        match request {
+                            Request::Compact(deletion) => self.waiting.push(deletion),
+                            Request::Erase(erasure) => self.erasure = Some(erasure),
+                        }
+                    }
+                }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
@@ -192,6 +223,9 @@ impl Worker {
             self.compact(&part);
             return true;
         }
+        if self.is_on_disk && self.advance_erasure(has_room, free) {
+            return true;
+        }
 
         let is_collecting = self.collect_blobs(free, self.is_urgent);
         if self.is_urgent && !is_collecting && self.waiting.is_empty() && self.parts.is_empty() {
@@ -199,6 +233,60 @@ impl Worker {
             self.is_urgent = false;
         }
         false
+    }
+
+    /// Takes one step of the erasure that is in progress or due, and returns whether that was a compaction.
+    fn advance_erasure(&mut self, has_room: bool, free: u64) -> bool {
+        // A time in the future counts too, so that a clock that was far ahead does not postpone all erasures.
+        let age = self.erased.elapsed().unwrap_or_else(|ahead| ahead.duration());
+        gauge!("storage_erasure_age_seconds").set(age.as_secs_f64());
+        let mut erasure = match self.erasure.take() {
+            Some(erasure) => erasure,
+            None if age >= ERASURE_INTERVAL => Erasure::new(&self.db, watch::Sender::new(ErasureProgress::Rewriting)),
+            None => return false,
+        };
+
+        let step = if !has_room {
+            erasure.report(ErasureProgress::WaitingForSpace);
+            Step::Wait
+        } else if self.oldest_view() < erasure.sequence {
+            erasure.report(ErasureProgress::WaitingForReaders);
+            Step::Wait
+        } else {
+            let room = self.sizes(free).round_bytes();
+            let step = erasure.next(&self.db, &self.directory, room, || self.all_keys());
+            step.unwrap_or_else(|error| {
+                tracing::debug!(%error, "failed to list the store's files");
+                Step::Wait
+            })
+        };
+
+        match step {
+            Step::Compact { range, blob_files } => {
+                let round = Round {
+                    files: blob_files,
+                    is_forced: false,
+                };
+                self.set_round(round, self.property(c"rocksdb.num-blob-files"));
+                // Without `Force`, a new file that has only been moved to the last level would keep its tombstones.
+                self.compact_range(&range, BottommostLevelCompaction::Force);
+                self.erasure = Some(erasure);
+                true
+            }
+            Step::Wait => {
+                self.erasure = Some(erasure);
+                false
+            }
+            Step::Finish => {
+                self.erased = erasure.began;
+                if let Err(error) = erasure::record(&self.directory, erasure.began) {
+                    tracing::warn!(%error, "failed to record the time of the store's erasure");
+                }
+                tracing::info!("erased the deleted rows from the store's files");
+                erasure.report(ErasureProgress::Finished);
+                false
+            }
+        }
     }
 
     /// Takes from `waiting` the deletions that no open view predates, and returns their ranges.
@@ -288,12 +376,7 @@ impl Worker {
 
     /// Makes RocksDB empty the blob files of the current round. Returns whether it starts compactions for them.
     fn collect_blobs(&mut self, free: u64, is_urgent: bool) -> bool {
-        let sizes = Sizes {
-            tables: self.property(c"rocksdb.live-sst-files-size"),
-            blobs: self.property(c"rocksdb.live-blob-file-size"),
-            blob_garbage: self.property(c"rocksdb.live-blob-file-garbage-size"),
-            free: free.saturating_sub(compaction_bytes(&self.db, &self.options)),
-        };
+        let sizes = self.sizes(free);
         let count = self.property(c"rocksdb.num-blob-files");
         let round = sizes.round(is_urgent, || match self.is_on_disk {
             true => self.blob_file_sizes().unwrap_or_default(),
@@ -301,6 +384,15 @@ impl Worker {
         });
         self.set_round(round, count);
         round.is_forced && round.files > 0
+    }
+
+    fn sizes(&self, free: u64) -> Sizes {
+        Sizes {
+            tables: self.property(c"rocksdb.live-sst-files-size"),
+            blobs: self.property(c"rocksdb.live-blob-file-size"),
+            blob_garbage: self.property(c"rocksdb.live-blob-file-garbage-size"),
+            free: free.saturating_sub(compaction_bytes(&self.db, &self.options)),
+        }
     }
 
     /// Expresses a round in RocksDB's terms, for a store with `count` blob files.
@@ -333,24 +425,21 @@ impl Worker {
     fn compact(&mut self, range: &KeyRange) {
         // End the current round first, because this thread cannot do so while it waits for the compaction.
         self.set_round(Round::default(), 0);
+        self.compact_range(range, BottommostLevelCompaction::ForceOptimized);
+    }
+
+    fn compact_range(&self, range: &KeyRange, last_level: BottommostLevelCompaction) {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        options.set_bottommost_level_compaction(last_level);
         self.db
             .compact_range_opt(Some(&range.start), Some(&range.end), &options);
     }
 
     /// Returns the size of each blob file, oldest first.
     fn blob_file_sizes(&self) -> io::Result<Vec<u64>> {
-        let describe = |entry: fs::DirEntry| {
-            Some((
-                entry.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?,
-                entry.metadata().ok()?.len(),
-            ))
-        };
-        let mut files: Vec<(u64, u64)> = fs::read_dir(&self.directory)?.flatten().filter_map(describe).collect();
-        files.sort_unstable();
-        Ok(files.into_iter().map(|(_, bytes)| bytes).collect())
+        let files = erasure::data_files(&self.directory, ".blob")?;
+        Ok(files.into_iter().map(|file| file.bytes).collect())
     }
 
     fn property(&self, name: &CStr) -> u64 {

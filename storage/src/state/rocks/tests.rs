@@ -1,5 +1,6 @@
 //! Tests of the RocksDB store: conformance on disk and in memory, process kills, and corrupt files.
 
+mod erasure;
 mod growth;
 
 use std::collections::BTreeMap;

@@ -234,6 +234,12 @@ rpcs! {
             permission: ClusterAdmin, audit: Always, response: Actual,
             scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
         }
+        EraseDeleted {
+            types: EraseDeletedRequest => EraseDeletedResponse,
+            handler: erase_deleted(request), status: Served, moving: Local,
+            permission: ClusterAdmin, audit: Always, response: Actual,
+            scope: Cluster, quota: Operator, priority: Completion, metadata: Cached, long_poll: Never,
+        }
         CheckVisibility {
             types: CheckVisibilityRequest => CheckVisibilityResponse,
             handler: check_visibility(request, deadline), status: Served, moving: Local,

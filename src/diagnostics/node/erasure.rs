@@ -1,0 +1,261 @@
+//! Removes the bytes of deleted data from the disks of all members, for `bristlecone cluster erase-deleted`.
+//!
+//! Each member runs such *erasures* by itself, one at a time. The caller names its request with a random id, and asks
+//! with that id until every member has finished. Nothing is stored: a member that has restarted begins again.
+//!
+//! # Contract
+//! A member reports a request as finished only after an erasure that began after the member had first seen the id. That
+//! erasure covers every deletion that was committed before it began:
+//! 1. The member asks each group's leader for the index of its last entry, which is the group's *goal*.
+//! 2. It waits until its own replica has applied the goal, and the replicas of all responding members have received it.
+//! 3. It purges its logs up to the goals, and replaces the log's files.
+//! 4. It rewrites the files of its state store.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bristlecone_base::members::{Responses, ask_members};
+use bristlecone_engine::metadata::group_name;
+use bristlecone_engine::routing::errors::reason_of;
+use bristlecone_proto::admin::EraseDeletedResponse;
+use bristlecone_proto::node::{ErasureStatus, StatusReply, request, response};
+use bristlecone_proto::raft::GroupStatus;
+use bristlecone_storage::state::ErasureProgress;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use super::ClusterControl;
+
+/// How many requests a node remembers. One that it has forgotten causes another erasure.
+const REQUESTS_MAX: usize = 64;
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The erasures of this node, which are numbered from 1.
+#[derive(Debug, Default)]
+pub(super) struct Erasures {
+    state: Mutex<State>,
+    requested: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The id of each request, with the number of the erasure that serves it. Oldest first.
+    requests: VecDeque<(u64, u64)>,
+    begun: u64,
+    finished: u64,
+    /// What the running erasure is doing or waiting for.
+    activity: String,
+}
+
+impl ClusterControl {
+    /// Asks every member for the state of request `id`. A member that does not know the id begins an erasure.
+    pub fn erase_deleted(&self, id: u64) -> BoxFuture<'_, EraseDeletedResponse> {
+        Box::pin(async move {
+            let members: Vec<u64> = self.router.meta().present_nodes().collect();
+            let Responses { by_node, silent } = ask_members(members, |node| self.ask_erasure(node, id)).await;
+
+            let mut response = EraseDeletedResponse::default();
+            for (node, status) in by_node {
+                if status.is_finished {
+                    response.finished.push(node);
+                } else {
+                    response.unfinished.insert(node, status.activity);
+                }
+            }
+            for (node, reason) in silent {
+                response.unfinished.insert(node, format!("does not respond: {reason}"));
+            }
+            response
+        })
+    }
+
+    /// Returns the state of request `id` on this node, and queues an erasure if the id is new.
+    pub fn serve_erasure(&self, id: u64) -> ErasureStatus {
+        let mut state = self.erasures.state.lock();
+        let number = state.number_for(id);
+        if number > state.begun {
+            self.erasures.requested.notify_one();
+        }
+        let activity = if number <= state.finished {
+            String::new()
+        } else if number > state.begun {
+            "queued".to_string()
+        } else {
+            state.activity.clone()
+        };
+        ErasureStatus {
+            is_finished: number <= state.finished,
+            activity,
+        }
+    }
+
+    /// Runs the requested erasures, until the node stops.
+    pub fn run_erasures(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            loop {
+                self.erasures.requested.notified().await;
+                let Some(number) = self.erasures.state.lock().begin() else {
+                    continue;
+                };
+
+                let mut goals = BTreeMap::new();
+                while let Err(reason) = self.purge_logs(&mut goals).await {
+                    self.set_erasure_activity(&reason);
+                    sleep(RETRY_PAUSE).await;
+                }
+                while let Err(reason) = self.replace_files().await {
+                    self.set_erasure_activity(&reason);
+                    sleep(RETRY_PAUSE).await;
+                }
+                self.erasures.state.lock().finished = number;
+            }
+        })
+    }
+
+    async fn ask_erasure(&self, node: u64, id: u64) -> Result<ErasureStatus, String> {
+        if node == self.info.node_id {
+            return Ok(self.serve_erasure(id));
+        }
+        let deadline = Instant::now() + CALL_TIMEOUT;
+        match self
+            .router
+            .peers()
+            .ask(node, request::Kind::EraseDeleted(id), deadline)
+            .await
+        {
+            Ok(Some(response::Kind::ErasureStatus(status))) => Ok(status),
+            other => Err(reason_of(other)),
+        }
+    }
+
+    /// Purges the log of each group up to its goal, which it keeps in `goals`, or returns why that must wait.
+    async fn purge_logs(&self, goals: &mut BTreeMap<u64, u64>) -> Result<(), String> {
+        let members: Vec<u64> = self.router.meta().present_nodes().collect();
+        let statuses = self.statuses_of(members).await.by_node;
+        for group in self.groups.list() {
+            let name = group_name(group.id());
+            let Some(leader) = leader_status(&statuses, group.id()) else {
+                return Err(format!("{name} has no leader"));
+            };
+            // The entries up to an earlier leader's last one may never be committed, so a goal can fall.
+            let goal = goals.entry(group.id()).or_insert(leader.last_index);
+            *goal = leader.last_index.min(*goal);
+
+            for (node, index) in &leader.matched {
+                if *index < *goal && statuses.contains_key(node) {
+                    return Err(format!("node {node} is behind in {name}"));
+                }
+            }
+        }
+        self.groups
+            .purge_through(goals)
+            .await
+            .map_err(|error| error.to_string())
+    }
+
+    /// Replaces the files of the log and of the store, or returns why that has failed.
+    async fn replace_files(&self) -> Result<(), String> {
+        self.set_erasure_activity("replacing the log's files");
+        self.groups.log().erase().await.map_err(|error| error.to_string())?;
+
+        let mut progress = self.groups.erase_rows().await.map_err(|error| error.to_string())?;
+        loop {
+            let current = *progress.borrow_and_update();
+            self.set_erasure_activity(match current {
+                ErasureProgress::Rewriting => "rewriting the store",
+                ErasureProgress::WaitingForReaders => "a backup, a snapshot or a scrub is reading old files",
+                ErasureProgress::WaitingForSpace => "the disk has no room to rewrite the store",
+                ErasureProgress::Finished => return Ok(()),
+            });
+            progress
+                .changed()
+                .await
+                .map_err(|_| "the store has closed".to_string())?;
+        }
+    }
+
+    fn set_erasure_activity(&self, activity: &str) {
+        activity.clone_into(&mut self.erasures.state.lock().activity);
+    }
+}
+
+impl State {
+    /// Returns the number of the erasure that serves request `id`. For a new request, that is the next one to begin.
+    fn number_for(&mut self, id: u64) -> u64 {
+        if let Some((_, number)) = self.requests.iter().find(|(known, _)| *known == id) {
+            return *number;
+        }
+        if self.requests.len() == REQUESTS_MAX {
+            self.requests.pop_front();
+        }
+        self.requests.push_back((id, self.begun + 1));
+        self.begun + 1
+    }
+
+    /// Begins the next erasure if a request waits for it, and returns its number.
+    fn begin(&mut self) -> Option<u64> {
+        let (_, number) = *self.requests.back()?;
+        if number <= self.begun {
+            return None;
+        }
+        self.begun = number;
+        self.activity = "purging the log".to_string();
+        Some(number)
+    }
+}
+
+/// Returns the status of a group's leader, if a majority of its voters is in the leader's term. A leader that has been
+/// replaced may not know the latest entries.
+fn leader_status(statuses: &BTreeMap<u64, StatusReply>, group_id: u64) -> Option<&GroupStatus> {
+    let status_on = |node: u64| {
+        statuses
+            .get(&node)?
+            .groups
+            .iter()
+            .find(|status| status.group_id == group_id)
+    };
+    statuses.keys().find_map(|node| {
+        let leader = status_on(*node).filter(|status| status.leader == *node)?;
+        let voters = leader.voters.iter().filter_map(|voter| status_on(*voter));
+        let in_term = voters.filter(|status| status.term == leader.term).count();
+        (in_term > leader.voters.len() / 2).then_some(leader)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_not_served_by_an_erasure_that_has_begun_already() {
+        let mut state = State::default();
+        assert_eq!(state.number_for(70), 1);
+        assert_eq!(state.begin(), Some(1));
+        assert_eq!(state.begin(), None);
+        assert_eq!([70, 80, 90].map(|id| state.number_for(id)), [1, 2, 2]);
+        assert_eq!(state.begin(), Some(2));
+    }
+
+    #[test]
+    fn a_replaced_leader_sets_no_goal() {
+        let reply = |term, leader, last_index| StatusReply {
+            groups: vec![GroupStatus {
+                group_id: 7,
+                term,
+                leader,
+                last_index,
+                voters: vec![1, 2, 3],
+                ..GroupStatus::default()
+            }],
+            ..StatusReply::default()
+        };
+        let mut statuses = BTreeMap::from([(1, reply(4, 1, 10)), (2, reply(5, 3, 20))]);
+        assert!(leader_status(&statuses, 7).is_none());
+        statuses.insert(3, reply(5, 3, 21));
+        assert_eq!(leader_status(&statuses, 7).map(|status| status.last_index), Some(21));
+    }
+}
