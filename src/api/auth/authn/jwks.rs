@@ -72,7 +72,6 @@ fn algorithms_for(parameters: &AlgorithmParameters, key: &DecodingKey) -> Vec<Al
         }
         AlgorithmParameters::EllipticCurve(point) if point.curve == EllipticCurve::P256 => vec![Algorithm::ES256],
         AlgorithmParameters::EllipticCurve(point) if point.curve == EllipticCurve::P384 => vec![Algorithm::ES384],
-        // Check the length here, because the library panics on a key that is too short.
         AlgorithmParameters::OctetKeyPair(pair)
             if pair.curve == EllipticCurve::Ed25519
                 && key

@@ -12,14 +12,13 @@ use bristlecone_base::fair_queue::FairQueue;
 use bristlecone_base::memory::Tenant;
 use bristlecone_runtime::Tasks;
 use jsonwebtoken::Header;
-use jsonwebtoken::crypto::{CryptoProvider, rust_crypto};
 use serde_json::Value;
 
 use super::api_key::Digest;
 use super::config::IssuerConfig;
 use super::issuer::Issuer;
 use super::token_cache::{TokenCache, Verified};
-use super::{invalid, shorten};
+use super::{invalid, jwt_provider, shorten};
 use crate::auth::{AuthError, Claims};
 
 const TOKEN_BYTES_MAX: usize = 32 << 10;
@@ -40,11 +39,8 @@ pub(super) struct JwtVerifier {
 impl JwtVerifier {
     /// Starts to fetch the issuers' keys in the background. `previous` is the verifier that this one replaces.
     pub fn start(configs: Vec<IssuerConfig>, previous: Option<&Self>, tasks: &Tasks) -> Self {
-        // Install a crypto provider explicitly. If an embedding application enables a second provider, the JWT library
-        // has no default, and panics.
-        if !configs.is_empty() && CryptoProvider::try_get_default().is_none() {
-            // This fails only if another thread has just installed one, which serves as well.
-            rust_crypto::DEFAULT_PROVIDER.install_default().ok();
+        if !configs.is_empty() {
+            jwt_provider::install();
         }
         let start = |config: IssuerConfig| {
             let known = previous.and_then(|previous| previous.issuer(&config.issuer));

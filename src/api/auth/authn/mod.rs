@@ -15,6 +15,7 @@ mod fetch;
 mod issuer;
 mod jwks;
 mod jwt;
+mod jwt_provider;
 mod key_source;
 mod key_store;
 mod permissions;

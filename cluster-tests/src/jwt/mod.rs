@@ -1,5 +1,7 @@
 //! Mints JWTs, and writes the key set and `--auth-config` file with which a node verifies them.
 
+mod provider;
+
 use std::path::{Path, PathBuf};
 
 use jsonwebtoken::jwk::Jwk;
@@ -70,6 +72,7 @@ pub struct SigningKey {
 impl SigningKey {
     /// Generates a key for ES256, ES384 or EdDSA. Panics for any other algorithm.
     pub fn generate(id: &str, algorithm: Algorithm) -> Self {
+        provider::install();
         let der = |kind| {
             rcgen::KeyPair::generate_for(kind)
                 .expect("generate a key")
