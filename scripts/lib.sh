@@ -10,6 +10,8 @@ tools=$target/tools
 # Its development server is Temporal 1.31, the reference of the differential test.
 # shellcheck disable=SC2034 # used by the scripts that source this file
 temporal_cli=temporalio-cli=1.7.0
+# The compiler of the distributed binaries. Other builds accept any version from the rust-version in Cargo.toml on.
+release_rust=1.95.0
 # The Rust SDK's tests are a workspace of their own.
 # shellcheck disable=SC2034 # used by the scripts that source this file
 rust_sdk_manifest=$root/cluster-tests/sdk/rust/Cargo.toml
@@ -58,6 +60,27 @@ need_rust() {
   [ "$minor" -ge 92 ] || die "$(rustc --version) is too old: 1.92 or newer is needed"
 }
 
+# need_release_rust TARGET: selects the compiler of the distributed binaries, with its library for TARGET. Unless that
+# is the present one, rustup installs it among the tools, and the user's own toolchains stay as they are.
+need_release_rust() {
+  if [[ $(rustc --version) = "rustc $release_rust "* && -d $(rustc --print target-libdir --target "$1") ]]; then
+    return 0
+  fi
+  has rustup || return
+  export RUSTUP_HOME=$tools/rustup RUSTUP_TOOLCHAIN=$release_rust
+  compgen -G "$RUSTUP_HOME/toolchains/$release_rust-*/lib/rustlib/$1" >/dev/null ||
+    rustup toolchain install "$release_rust" --profile minimal --no-self-update --target "$1" >&2 || return
+  # Another installation of Rust may come before rustup's in the PATH.
+  PATH=$(dirname "$(rustup which rustc)"):$PATH
+}
+
+# need_release_gcc CPU: installs a GCC for x86_64 or aarch64 that links against glibc 2.28.
+need_release_gcc() {
+  need_conda_program "$1-conda-linux-gnu-c++" "gxx_impl_linux-${1#x86_}=14.3.0" "sysroot_linux-${1#x86_}=2.28"
+}
+
+need_qemu() { has qemu-aarch64 || install_packages qemu-user; }
+
 need_cxx() {
   has c++ || has g++ || has clang++ || install_packages g++ || die "a C++ compiler is missing (needed to build RocksDB)"
   has make || install_packages make || die "make is missing (needed to build jemalloc)"
@@ -104,11 +127,6 @@ rocksdb_flags=(-std=c++20 -O2 -fPIC -ffunction-sections -fdata-sections -w -incl
   -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX
   -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT
   -DROCKSDB_RANGESYNC_PRESENT)
-# Without these, RocksDB computes CRC32C in software. On Arm, it checks the CPU before it uses them.
-case $(uname -m) in
-  x86_64) rocksdb_flags+=(-msse4.2) ;;
-  aarch64) rocksdb_flags+=(-march=armv8-a+crc+crypto) ;;
-esac
 
 # Selects conda-forge's build of the RocksDB version that the crate bundles. Fails if there is none, or no micromamba.
 # The library needs the newer libstdc++ beside it, so programs are linked with its directory as their rpath.
@@ -133,7 +151,12 @@ need_prebuilt_rocksdb() {
 # RocksDB file by file.
 need_static_rocksdb() {
   [ -z "${RUSTFLAGS:-}${CXXFLAGS:-}" ] || return 0
-  local source key out
+  local source key out rocksdb_flags=("${rocksdb_flags[@]}")
+  # Without these, RocksDB computes CRC32C in software. On Arm, it checks the CPU before it uses them.
+  case $("${CXX:-c++}" -dumpmachine) in
+    x86_64-*) rocksdb_flags+=(-msse4.2) ;;
+    aarch64-*) rocksdb_flags+=(-march=armv8-a+crc+crypto) ;;
+  esac
   source=$(source_of librocksdb-sys)
   [ -n "$source" ] || return 0
   key=$({ "${CXX:-c++}" --version && echo "${rocksdb_flags[*]}"; } | cksum | cut -d ' ' -f 1)
@@ -157,7 +180,8 @@ compile_rocksdb() {
     xargs -0 -P "$(nproc)" -I '{}' sh -c 'echo "   Compiling RocksDB, piece $(basename "$0" .cc) of 8" >&2 && "$@"' '{}' \
       "${CXX:-c++}" "${rocksdb_flags[@]}" -I "$source" -I "$source/rocksdb" -I "$source/rocksdb/include" \
       -I "$(source_of lz4-sys)/liblz4/lib" -I "$(source_of zstd-sys)/zstd/lib" -c '{}' -o '{}.o' &&
-    ar crs "$out/pieces/lib.a" "$out"/pieces/*.o && mv "$out/pieces/lib.a" "$out/librocksdb.a" && rm -rf "$out/pieces"
+    "${AR:-ar}" crs "$out/pieces/lib.a" "$out"/pieces/*.o && mv "$out/pieces/lib.a" "$out/librocksdb.a" &&
+    rm -rf "$out/pieces"
 }
 
 # Installs everything that a build needs. With the argument `release`, RocksDB is compiled from its source and linked
@@ -218,10 +242,19 @@ need_release_tools() {
       npm) has npm ;;
       deb) has dpkg-deb ;;
       image) has buildah || install_packages buildah ca-certificates ;;
-      chart) need_conda_program helm kubernetes-helm ;;
-      sbom) need_conda_program syft syft ;;
+      chart) need_conda_program helm kubernetes-helm=4.2.0 ;;
+      sbom) need_conda_program syft syft=1.44.0 ;;
+      notices) need_license_bundler && (cd "$root" && cargo fetch --quiet --locked) ;;
     esac || return 1
   done
+}
+
+need_license_bundler() {
+  local version=5.0.0
+  local prefix=$tools/cargo-bundle-licenses-$version
+  export PATH=$prefix/bin:$PATH
+  [ -x "$prefix/bin/cargo-bundle-licenses" ] ||
+    cargo install --quiet --locked --debug --root "$prefix" "cargo-bundle-licenses@$version"
 }
 
 # ---------------------------------------------------------------- building

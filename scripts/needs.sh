@@ -94,8 +94,10 @@ need_chromium() {
     need_program chromium
 }
 
+need_cargo_deny() { need_conda_program cargo-deny cargo-deny=0.19; }
+
 need_linters() {
-  need_program shellcheck && need_conda_program cargo-deny cargo-deny=0.19 &&
+  need_program shellcheck && need_cargo_deny &&
     need_conda_program actionlint actionlint && need_conda_program mdbook mdbook=0.5
 }
 
@@ -180,8 +182,24 @@ need_kubelet() {
     { { has nft && [ -d /usr/lib/cni ]; } || install_packages nftables containernetworking-plugins; }
 }
 
+need_arm_toolchain() {
+  need_release_tools notices && need_release_gcc aarch64 && need_qemu &&
+    (need_release_rust aarch64-unknown-linux-gnu) &&
+    { [ -e /usr/aarch64-linux-gnu/lib/libc.so.6 ] || install_packages libc6-arm64-cross; }
+}
+
+# Downloads RustSec's database. Without a network, set BRISTLECONE_ADVISORY_DB to a clone of it.
+need_advisory_database() {
+  need_cargo_deny || return
+  [ -z "${BRISTLECONE_ADVISORY_DB:-}" ] || return 0
+  export BRISTLECONE_ADVISORY_DB=$tools/advisory-db
+  rm -rf "$BRISTLECONE_ADVISORY_DB"
+  GIT_TERMINAL_PROMPT=0 timeout 120 \
+    git clone --quiet --depth 1 https://github.com/RustSec/advisory-db "$BRISTLECONE_ADVISORY_DB"
+}
+
 need_packaging_tools() {
-  need_release_tools wheel deb image chart sbom && need_conda_program docker-compose docker-compose &&
+  need_release_tools wheel deb image chart sbom notices && need_conda_program docker-compose docker-compose &&
     need_program systemd-analyze systemd
 }
 
@@ -208,12 +226,12 @@ need_debian_machine() {
 # Also creates a stand-in for Debian's slim image, and exports its directory as BRISTLECONE_DEBIAN_BASE.
 need_podman() {
   export BRISTLECONE_DEBIAN_BASE=$tools/debian-base
-  need_debian_machine && need_debian_files debian-base essential ca-certificates && need_release_tools image
+  need_debian_machine && need_debian_files debian-base essential ca-certificates && need_release_tools image notices
 }
 
 need_virtual_machines() {
   need_debian_machine && need_tun && need_program qemu-system-x86_64 qemu-system-x86 &&
-    need_program ssh openssh-client && need_release_tools deb
+    need_program ssh openssh-client && need_release_tools deb notices
 }
 
 # Creates a minimal Debian with Python and no compiler, and exports its directory as BRISTLECONE_DEBIAN_ROOT. Its

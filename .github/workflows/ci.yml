@@ -31,14 +31,14 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ contains(matrix.command, '--full') && 360 || 90 }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
-      - uses: actions/setup-go@v5
+      - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
         with:
           go-version-file: cluster-tests/sdk/go/go.mod
           cache: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       # The fault tests need root for network namespaces and loop devices. Those that limit a node's CPU, disk or memory
       # need version 1 control groups, which these machines lack. No other test may be skipped.
       - name: Run the tests
@@ -46,7 +46,7 @@ jobs:
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME"
           bash -c "${{ matrix.command }} --no-skips --except cgroups"
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: test-logs-${{ strategy.job-index }}
           path: target/test-logs/*.log
@@ -55,9 +55,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
-      - uses: EmbarkStudios/cargo-deny-action@v2
-        with:
-          command: check advisories
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+      - run: scripts/check advisories

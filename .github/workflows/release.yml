@@ -1,6 +1,7 @@
 name: Release
 
-# A tag such as v0.1.0 publishes a release. A manual run only builds the files.
+# A tag such as v0.1.0 publishes a release. A manual run only builds and tests the files.
+# docs/internals/releasing.md lists the settings and variables that this needs.
 on:
   push:
     tags: ["v[0-9]*"]
@@ -14,6 +15,16 @@ defaults:
     shell: bash
 
 jobs:
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+      - run: scripts/check advisories
+
   build:
     strategy:
       fail-fast: false
@@ -26,31 +37,33 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 240
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
       - name: Check that the tag is the version
         if: github.event_name == 'push'
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with:
           python-version: "3.12"
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@249970729cb0ef3589644e2896645e5dc5ba9c38 # v6.5.0
         with:
           node-version: 24
       - if: runner.os == 'Linux'
-        uses: actions/setup-go@v5
+        uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
         with:
           go-version-file: cluster-tests/sdk/go/go.mod
           cache: false
       - if: runner.os == 'Linux'
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       - name: Install GNU tools
         if: runner.os == 'macOS'
         run: |
           brew install coreutils gnu-tar
           for formula in coreutils gnu-tar; do echo "$(brew --prefix $formula)/libexec/gnubin"; done >>"$GITHUB_PATH"
       - name: Build
+        env:
+          BRISTLECONE_MAINTAINER: ${{ vars.MAINTAINER }}
         run: |
           scripts/deploy/release --out files --image "ghcr.io/$(tr '[:upper:]' '[:lower:]' <<<"$GITHUB_REPOSITORY")" \
             ${{ matrix.parts }}
@@ -66,14 +79,66 @@ jobs:
       - name: Keep one copy of the npm package that all platforms share
         if: matrix.runner != 'ubuntu-24.04'
         run: find files -name '*.npm.tgz' ! -name '*-linux-*' ! -name '*-darwin-*' -delete
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
-          name: ${{ matrix.runner }}
+          name: files-${{ matrix.runner }}
           path: files/bristlecone*
+
+  # This job and the next read the same uploads as the jobs that publish.
+  compare:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
+        with:
+          path: files
+          pattern: files-*
+          merge-multiple: true
+      - name: Check that each package has the notices, and the binary of its platform's archive
+        run: scripts/deploy/check_files.py files
+
+  test:
+    needs: build
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
+        with:
+          go-version-file: cluster-tests/sdk/go/go.mod
+          cache: false
+      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+      - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
+        with:
+          name: files-${{ matrix.runner }}
+          path: target/release-files
+      # ci.yml explains root and the exception.
+      - name: Run the tests against real processes and the SDKs with the archive's binary
+        run: |
+          sudo install -d /opt/release
+          sudo tar --extract --strip-components=1 --directory /opt/release --file target/release-files/*.tar.gz
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" BRISTLECONE_BIN=/opt/release/bristlecone \
+            scripts/test --ci --no-skips --except cgroups api_fuzz cluster faults restarts soak \
+            python go oldest_sdk typescript java security one_node safeguards service standby
+      - if: failure()
+        uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
+        with:
+          name: test-logs-${{ matrix.runner }}
+          path: target/test-logs/*.log
 
   publish:
     if: github.event_name == 'push'
-    needs: build
+    needs: [advisories, compare, test]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:
@@ -85,11 +150,14 @@ jobs:
       GH_TOKEN: ${{ github.token }}
       GH_REPO: ${{ github.repository }}
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
         with:
+          pattern: files-*
           merge-multiple: true
-      - uses: sigstore/cosign-installer@v4.0.0
-      - uses: azure/setup-helm@v4
+      - uses: sigstore/cosign-installer@6f9f17788090df1f26f669e9d70d6ae9567deba6 # v4.1.2
+      - uses: azure/setup-helm@9bc31f4ebc9c6b171d7bfbaa5d006ae7abdb4310 # v5.0.1
+        with:
+          version: v4.2.0
       - name: Sign the checksums
         run: |
           sha256sum bristlecone* >SHA256SUMS
@@ -121,11 +189,12 @@ jobs:
     permissions:
       id-token: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
         with:
+          pattern: files-*
           merge-multiple: true
-      - run: mkdir dist && mv ./*.whl dist
-      - uses: pypa/gh-action-pypi-publish@release/v1
+      # Twine exchanges the workflow's identity for a token.
+      - run: pipx run twine==7.0.0 upload --non-interactive ./*.whl
 
   npm:
     # Set this variable once npm has all five packages, with this workflow as their trusted publisher.
@@ -137,10 +206,11 @@ jobs:
     permissions:
       id-token: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
         with:
+          pattern: files-*
           merge-multiple: true
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@249970729cb0ef3589644e2896645e5dc5ba9c38 # v6.5.0
         with:
           node-version: 24
       - name: Publish the binaries, and then the package that depends on them

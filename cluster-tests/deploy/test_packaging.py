@@ -7,12 +7,13 @@ import re
 import shlex
 import shutil
 import sys
+import zipfile
 from pathlib import Path
 
 import pytest
 
 from containers import Container
-from harness import PROGRAM
+from harness import PROGRAM, ROOT
 from support import DEPLOY, CommandFailed, eventually, run
 
 pytestmark = pytest.mark.long(rotates=False)
@@ -44,6 +45,37 @@ def test_release_files(release_files, archive):
     assert sbom["bomFormat"] == "CycloneDX"
     assert {"bristlecone", "librocksdb-sys", "openraft", "rustls"} <= crates
     assert not {"bristlecone-sim", "proptest", "temporalio-sdk-core"} & crates, "only tests use these"
+
+    versions = {component["name"]: component.get("version") for component in sbom["components"]}
+    # These crates state the version of the library that they bundle after a plus sign.
+    for library, crate in {"rocksdb": "librocksdb-sys", "lz4": "lz4-sys", "zstd": "zstd-sys"}.items():
+        assert re.fullmatch(r"\d+\.\d+\.\d+", versions[library]) and versions[crate].endswith(versions[library])
+    assert versions["jemalloc"] and versions["rust-std"] and "boringssl" in versions
+    assert ("libstdc++" in versions) == ("libstdc++" not in needs_of(PROGRAM))
+
+
+def test_the_notices_cover_crates_and_bundled_code(archive):
+    notices = (archive / "THIRD-PARTY-NOTICES.txt").read_text()
+    listed = re.findall(r"(?m)^([^ ,\n]+).*\n(?:    http.*\n)?    .*: \[\d+\]", notices)
+    assert {"openraft", "rustls", "rocksdb", "lz4", "zstd", "jemalloc", "temporal-api", "rust-std"} <= set(listed)
+    for holder in ["The LevelDB Authors", "Yann Collet", "Jason Evans", "Brian Smith", "Temporal Technologies"]:
+        assert holder in notices
+    assert "Apache Arrow Object Store" in notices, "a crate's NOTICE file is included"
+    assert "NOT FOUND" not in notices
+
+
+def test_every_package_has_the_notices_and_the_same_binary(release_files, archive, tmp_path):
+    digests = [line.split()[0] for line in run(DEPLOY / "check_files.py", release_files).splitlines()]
+    # The archive, the wheel, npm's package of the binary, the Debian package and the image.
+    assert digests == [run("sha256sum", PROGRAM).split()[0]] * 5
+
+    shutil.copy(*release_files.glob("*.tar.gz"), tmp_path)
+    binary = (archive / "bristlecone").read_bytes()
+    for content, problem in [(binary, "does not have THIRD-PARTY-NOTICES"), (binary + b"\0", "has another binary")]:
+        with zipfile.ZipFile(tmp_path / "faulty.whl", "w") as wheel:
+            wheel.writestr("bristlecone", content)
+        with pytest.raises(CommandFailed, match=f"faulty.whl {problem}"):
+            run(DEPLOY / "check_files.py", tmp_path)
 
 
 def test_the_chart_names_the_published_image(tmp_path):
@@ -136,8 +168,9 @@ def test_the_check_finds_what_an_old_system_lacks(call, flags, need, tmp_path):
 def test_an_arm_build_allows_large_pages_and_must_be_portable(tmp_path):
     triple, stubs = "aarch64-unknown-linux-gnu", tmp_path / "bin"
     stubs.mkdir()
+    pinned = re.search(r"(?m)^release_rust=(.*)", (ROOT / "scripts/lib.sh").read_text())[1]
     for name, script in {
-        "rustc": f"echo rustc 1.99.0; [ $1 = --version ] || echo host: {triple}",
+        "rustc": f"case $1 in --version) echo rustc {pinned} stub ;; -vV) echo host: {triple} ;; *) echo / ;; esac",
         "cargo": 'echo "page bits: $JEMALLOC_SYS_WITH_LG_PAGE"',
         "aarch64-conda-linux-gnu-c++": "",
         "aarch64-conda-linux-gnu-cc": "echo /dev/null",

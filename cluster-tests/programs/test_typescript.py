@@ -1,5 +1,6 @@
 """The TypeScript SDK: docs/examples/typescript, compiled in advance, and the server's npm package."""
 
+import platform
 import shutil
 from pathlib import Path
 
@@ -31,7 +32,7 @@ def test_the_npm_package_serves_the_test_environments(tmp_path):
     # npm would take half a minute to compress the binary itself.
     binary = tmp_path / "binary"
     binary.write_text(f'#!/bin/sh\nexec "{PROGRAM}" "$@"\n')
-    run(ROOT / "scripts/deploy/npm/pack", binary, "1.2.3", project)
+    run(ROOT / "scripts/deploy/npm/pack", binary, "1.2.3", project, ROOT / "LICENSE-MIT", platform.machine())
     section = (ROOT / "docs/start/install.md").read_text().split("## npm package\n")[1]
     assert run(PROGRAM, "version") in run("bash", "-ec", section.split("```sh\n")[1].split("```")[0])
     assert "no-such-command" in run("npx", "bristlecone", "no-such-command", succeeds=False)

@@ -335,6 +335,15 @@ mod machines {
     }
 }
 
+mod arm {
+    use super::*;
+
+    #[tier(long, alone, slow, no_rotation, needs(arm_toolchain, python_sdk))]
+    fn long() {
+        run(&mut pytest("programs/test_arm.py", "long"));
+    }
+}
+
 mod check {
     use super::*;
 

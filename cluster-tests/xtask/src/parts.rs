@@ -57,6 +57,7 @@ pub const ALL: &[Part] = &[
     part("monitoring", Kind::Python, "metrics, the dashboard and alerts in Prometheus; traces in an OTLP receiver"),
     part("deploy", Kind::Python, "the Helm chart, also on kubelets; the packages, image, compose file and service"),
     part("machines", Kind::Python, "from one node to three, under Podman and on virtual machines with systemd"),
+    part("arm", Kind::Python, "a release that is cross-built for Arm, under qemu-user, also with 64 KiB pages"),
     part("check", Kind::Checks, "formatting, lints, the book, the dependency policy, the size of the code, API docs"),
 ];
 
