@@ -19,6 +19,11 @@
 //!   [`Error::NotReleased`] is the only exception.
 //! - A server whose state store is damaged repairs it by itself. It is unready meanwhile, and keeps its addresses.
 //! - Any future of a [`Server`] can be dropped without harm.
+//!
+//! `docs/reference/stability.md` says what later releases keep. Items that the documentation hides are not stable.
+
+#[cfg(test)]
+mod stable_api;
 
 pub use bristlecone_base::tls::{ClientAuth, TlsOptions, TlsVersion};
 pub use bristlecone_base::traces::Protocol as OtlpProtocol;

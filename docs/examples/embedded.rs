@@ -59,13 +59,8 @@ impl Authorizer for KeepRecords {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let token = format!("{:032x}", rand::random::<u128>());
-    let namespaces = [("orders".to_string(), Roles::WRITE)].into();
-    let alice = Claims {
-        method: "session",
-        subject: "alice".into(),
-        namespaces,
-        ..Claims::default()
-    };
+    let mut alice = Claims::new("session", "alice");
+    alice.namespaces.insert("orders".to_string(), Roles::WRITE);
 
     let server = Server::builder()
         .in_memory() // Or: .data_dir("data").bootstrap().replication_factor(1)

@@ -5,15 +5,18 @@
 
 use std::fmt;
 
-/// The lowest feature level at which this binary can run, the *baseline*. Data below it is refused.
-///
-/// An upgrade rewrites nothing, so a cluster that has reached the baseline may still hold data from below it.
+/// The lowest feature level at which this binary can run, the *baseline*. It is the level of release 0.1, and never
+/// rises. Only development builds from before that release wrote lower levels, and their data is refused.
 pub const FEATURE_LEVEL_MIN: u32 = 5;
 /// The highest feature level of this binary. A new cluster starts at this level.
 pub const FEATURE_LEVEL_MAX: u32 = 5;
 /// The level with which tests simulate the next version. A node supports it only with `--test-feature-level`.
 pub const FEATURE_LEVEL_TEST: u32 = FEATURE_LEVEL_MAX + 1;
 
+const _: () = assert!(
+    FEATURE_LEVEL_MIN == 5,
+    "data that 0.1 wrote must open in every later release: gate the new format, and keep reading the old one"
+);
 const _: () = assert!(
     FEATURE_LEVEL_MAX % 2 == 1,
     "real levels are odd, so that none reuses the number of a test level"
@@ -77,8 +80,8 @@ impl FeatureLevels {
             format!("use a newer version that supports level {level}, without a lower --feature-level-max")
         } else {
             format!(
-                "first upgrade the cluster to a version that supports both level {level} and level {}, and run \
-                 `bristlecone cluster upgrade finalize`",
+                "only development builds from before release 0.1 used level {level}; first upgrade the cluster to a \
+                 build that supports both it and level {}, and run `bristlecone cluster upgrade finalize`",
                 self.min
             )
         }

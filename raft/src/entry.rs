@@ -39,6 +39,10 @@ use crate::split::Split;
 use crate::types::{self, CommittedLeaderId, LogId, Membership};
 
 const FORMAT: u8 = 1;
+const _: () = assert!(
+    FORMAT == 1,
+    "the reader accepts only FORMAT, and must go on accepting the entries of release 0.1, which have format 1"
+);
 const HEADER: usize = 52;
 const CRC_OFFSET: usize = 48;
 const SPLIT_BYTES: usize = 12;

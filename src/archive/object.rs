@@ -24,6 +24,10 @@ use super::{Archive, Error, Result};
 const MAGIC: [u8; 4] = *b"BCAR";
 const VERSION_PLAIN: u32 = 1;
 const VERSION_ENCRYPTED: u32 = 2;
+const _: () = assert!(
+    VERSION_PLAIN == 1 && VERSION_ENCRYPTED == 2,
+    "the archives of release 0.1 must stay readable, so give a new format a version of its own"
+);
 const HEADER_NAME: &str = "archive header";
 const PREFIX_BYTES: usize = 16;
 /// Maximum size of a header. The header of a 50 MB history has about 4 KB.

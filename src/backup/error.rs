@@ -39,8 +39,8 @@ pub enum Error {
     },
     /// A restore point is below the lowest feature level that this version supports.
     #[error(
-        "{object} is at feature level {level}, but this version supports no level below {FEATURE_LEVEL_MIN}: restore \
-         it with a version that supports level {level}, upgrade that cluster, and take a new backup"
+        "{object} is at feature level {level}, from a development build, and no release supports a level below \
+         {FEATURE_LEVEL_MIN}: restore it with that build, upgrade that cluster, and take a new backup"
     )]
     TooOld {
         /// The restore point.

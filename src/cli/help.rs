@@ -17,7 +17,10 @@ Exit codes:
   1  The command failed, or its arguments are invalid
   2  The command found problems, or completed only in part
   3  A running node stopped because of a fatal error
-  4  The cluster has lost a quorum";
+  4  The cluster has lost a quorum
+
+Commands whose help begins with \"Unstable\" or \"Preview\" may change in any release.
+See docs/reference/stability.md.";
 
 pub(super) const START: &str = "\
 Examples:

@@ -1,7 +1,8 @@
 //! The command line interface, with one module per command.
 //!
 //! Doc comments on clap types are the `--help` text, and `docs/reference` is generated from them. `grammar.rs` has the
-//! rules for the names of commands and flags.
+//! rules for the names of commands and flags. A command or flag is a promise (`stable_names.rs`), unless it is hidden
+//! or its help begins with `Unstable:` or `Preview:`.
 //!
 //! # Contract
 //! | Exit code | Meaning |
@@ -48,6 +49,8 @@ mod rows;
 mod serve;
 mod shard;
 mod signals;
+#[cfg(test)]
+mod stable_names;
 mod standby;
 mod start;
 mod start_dev;
@@ -67,17 +70,20 @@ use clap::{CommandFactory, Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::umask;
 
-/// The result of a command that did not return an error. Errors exit with code 1.
+/// The exit code of a command that returned an error, or whose arguments are invalid.
+const EXIT_FAILED: u8 = 1;
+
+/// The result of a command that did not return an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     /// Exit code 0: success.
-    Done,
+    Done = 0,
     /// Exit code 2: the command found problems, or completed only in part.
-    Unhealthy,
+    Unhealthy = 2,
     /// Exit code 3: a running node stopped because of a fatal error.
-    NodeFailed,
+    NodeFailed = 3,
     /// Exit code 4: the cluster has lost a quorum.
-    QuorumLost,
+    QuorumLost = 4,
 }
 
 /// A durable-workflow server that implements Temporal's gRPC API and needs no external database.
@@ -164,12 +170,12 @@ enum Command {
     /// Validate configuration files.
     #[command(subcommand)]
     Config(config::Command),
-    /// Benchmark any server that implements Temporal's API.
+    /// Unstable: benchmark any server that implements Temporal's API.
     ///
     /// The benchmark runs its own clients and workers, and verifies the results of the workflows.
     #[command(after_help = help::BENCH)]
     Bench(bench::command::Args),
-    /// Show diagnostic information.
+    /// Unstable: show diagnostic information.
     #[command(subcommand)]
     Debug(debug::Command),
     /// Generate a shell completion script.
@@ -221,13 +227,10 @@ pub fn run() -> ExitCode {
     }
 
     let code: u8 = match dispatch(cli.command) {
-        Ok(Outcome::Done) => 0,
-        Ok(Outcome::Unhealthy) => 2,
-        Ok(Outcome::NodeFailed) => 3,
-        Ok(Outcome::QuorumLost) => 4,
+        Ok(outcome) => outcome as u8,
         Err(error) => {
             output::error(variables.annotate(format!("{error:#}")));
-            1
+            EXIT_FAILED
         }
     };
     // Other threads may still be using RocksDB, so returning from `main` is not safe.
@@ -265,7 +268,7 @@ fn report_usage(error: clap::Error, variable: Option<String>, arguments: &[&str]
         drop(error.print());
         cause.into_iter().for_each(output::error);
     }
-    ExitCode::from(1)
+    ExitCode::from(EXIT_FAILED)
 }
 
 /// Flushes pending log lines when the command returns or panics.

@@ -10,8 +10,13 @@ use super::{Cli, hints};
 
 const SEARCHED: [&str; 5] = ["ARCHITECTURE.md", "README.md", "docs", "scripts", "src"];
 /// Files that are not searched. The CLI reference is generated from the help texts, which are searched instead. The
-/// other files have wrong commands on purpose.
-const SKIPPED: [&str; 3] = ["docs/reference/cli.md", "src/cli/hints.rs", "src/cli/mentions.rs"];
+/// list of stable names has a format of its own, and the other files have wrong commands on purpose.
+const SKIPPED: [&str; 4] = [
+    "docs/reference/cli.md",
+    "docs/reference/stable.txt",
+    "src/cli/hints.rs",
+    "src/cli/mentions.rs",
+];
 /// Code spans that only begin like a command: names of trace spans and of warnings, and labels in formats.
 const NOT_COMMANDS: [&str; 5] = [
     "archive block",

@@ -2,13 +2,13 @@
 //!
 //! To take a restore point, a backup briefly pauses all writes, which is called closing the *gate*.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// The shortest interval between restore points, which limits how often shards pause.
-const POINT_INTERVAL_MIN: Duration = Duration::from_millis(100);
+pub(super) const POINT_INTERVAL_MS_MIN: i64 = 100;
 /// The range of the gate timeout. A longer pause could make clients time out.
-const GATE_TIMEOUT_MIN: Duration = Duration::from_millis(10);
-const GATE_TIMEOUT_MAX: Duration = Duration::from_secs(1);
+pub(super) const GATE_TIMEOUT_MS: RangeInclusive<i64> = 10..=1_000;
 
 /// The pace of backups, and what they may cost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,12 +36,12 @@ pub struct StandbySettings {
 impl BackupSettings {
     /// Returns the interval between restore points.
     pub fn point_interval(&self) -> Duration {
-        Duration::from_millis(self.point_interval_ms.unsigned_abs()).max(POINT_INTERVAL_MIN)
+        Duration::from_millis(self.point_interval_ms.unsigned_abs())
     }
 
     /// Returns how long a gate may stay closed.
     pub fn gate_timeout(&self) -> Duration {
-        Duration::from_millis(self.gate_timeout_ms.unsigned_abs()).clamp(GATE_TIMEOUT_MIN, GATE_TIMEOUT_MAX)
+        Duration::from_millis(self.gate_timeout_ms.unsigned_abs())
     }
 }
 

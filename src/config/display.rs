@@ -4,7 +4,10 @@ use bristlecone_machine::context::{CallbackAddress, RetryDefaults};
 use bristlecone_machine::schedule::ScheduleLimits;
 use serde_json::{Value, json};
 
-pub(super) use self::{milliseconds as commit_window, number as chunk_events, number as payload_bytes};
+pub(super) use self::{
+    milliseconds as commit_window, milliseconds as gate_timeout, milliseconds as point_interval,
+    number as chunk_events, number as payload_bytes,
+};
 pub(super) use super::outbound::display::{breaker, networks, path};
 
 /// How a limit that is off is shown.

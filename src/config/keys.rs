@@ -32,6 +32,8 @@ pub struct Key {
     pub scope: Scope,
     /// A one-line description for the configuration reference.
     pub description: &'static str,
+    /// Whether later releases keep the key and its default. Keys that tune an internal mechanism are not stable.
+    pub is_stable: bool,
     set: fn(&mut Settings, &Value) -> anyhow::Result<()>,
     display: fn(&Settings) -> String,
 }
@@ -164,14 +166,21 @@ pub fn set_all(settings: &mut Settings, given: &[Setting]) -> Vec<Problem> {
 }
 
 /// Defines [`KEYS`]. Each entry has a one-line description, the key's name, its scope, the function that parses its
-/// value, and the field that it sets. The function of the same name in `display` formats the value.
+/// value, and the field that it sets. The function of the same name in `display` formats the value. An entry ends with
+/// `unstable` if any release may change or remove the key.
 macro_rules! keys {
-    ($(#[doc = $doc:literal] $name:literal: $scope:ident, $kind:ident, $part:ident $(. $field:ident)+;)+) => {
+    (@is_stable) => { true };
+    (@is_stable unstable) => { false };
+    ($(
+        #[doc = $doc:literal]
+        $name:literal: $scope:ident, $kind:ident, $part:ident $(. $field:ident)+ $(, $mark:ident)?;
+    )+) => {
         /// All supported keys. `docs/reference/configuration.md` is generated from this table.
         pub const KEYS: &[Key] = &[$(Key {
             name: $name,
             scope: Scope::$scope,
             description: $doc.trim_ascii(),
+            is_stable: keys!(@is_stable $($mark)?),
             set: |settings, value| parse::$kind(&mut settings.$part$(.$field)+, value),
             display: |settings| display::$kind(&settings.$part$(.$field)+),
         }),+];
@@ -192,9 +201,9 @@ keys! {
     /// Maximum size of a run's mutable state, including memo and search attributes, in bytes.
     "limit.mutableStateSize.error": Cluster, number, core.state_bytes_max;
     /// How many signal request ids and updates a run keeps in memory. The rest are read from disk when needed.
-    "bristlecone.residentRequestIds": Cluster, number, core.resident_ids_max;
+    "bristlecone.residentRequestIds": Cluster, number, core.resident_ids_max, unstable;
     /// Events that a large reset writes in one step, from 1 to 1024.
-    "bristlecone.resetChunkEvents": Cluster, chunk_events, core.chunk_events_max;
+    "bristlecone.resetChunkEvents": Cluster, chunk_events, core.chunk_events_max, unstable;
     /// Quota of the bytes that a namespace stores, before replication and compression.
     "bristlecone.maxStoredBytes": Namespace, number, quotas.stored_bytes_max;
     /// Quota of a namespace's open workflows, standalone activities and standalone Nexus operations.
@@ -356,7 +365,7 @@ keys! {
     /// Long-poll timeout for history events.
     "history.longPollExpirationInterval": Namespace, milliseconds, frontend.history_wait_ms;
     /// Long-poll timeout for results in the Python, .NET, Ruby and Rust SDKs, which stop retrying a call after 10 s.
-    "bristlecone.coreSdkLongPollTimeout": Namespace, milliseconds, frontend.core_sdk_wait_ms;
+    "bristlecone.coreSdkLongPollTimeout": Namespace, milliseconds, frontend.core_sdk_wait_ms, unstable;
     /// Long-poll timeout for standalone activities.
     "activity.longPollTimeout": Namespace, milliseconds, frontend.activity_wait_ms;
     /// How long before the caller's deadline a long poll for a standalone activity returns.
@@ -474,7 +483,7 @@ keys! {
     /// How often all rows are scrubbed and compared between replicas, or 0 for never. Temporal has no such key.
     "bristlecone.replicaCheckInterval": Cluster, milliseconds, repair.check_interval_ms;
     /// Longest time for which a small batch waits to share a commit during a backlog, up to 25ms, or 0 for no wait.
-    "bristlecone.maxCommitWindow": Cluster, commit_window, commits.window_ms_max;
+    "bristlecone.maxCommitWindow": Cluster, commit_window, commits.window_ms_max, unstable;
     /// Whether workflow queries are rejected.
     "system.disallowQuery": Namespace, inverted_flag, frontend.queries;
     /// Whether workflow updates are enabled.
@@ -492,11 +501,11 @@ keys! {
     /// How long a deleted namespace can be restored, unless the delete request sets a delay.
     "frontend.deleteNamespaceNamespaceDeleteDelay": Cluster, milliseconds, frontend.delete_delay_ms;
     /// Interval between the restore points of continuous backup, at least 100ms.
-    "bristlecone.backupPointInterval": Cluster, milliseconds, backup.point_interval_ms;
+    "bristlecone.backupPointInterval": Cluster, point_interval, backup.point_interval_ms;
     /// Longest time for which taking a restore point may delay writes, from 10ms to 1s.
-    "bristlecone.backupGateTimeout": Cluster, milliseconds, backup.gate_timeout_ms;
+    "bristlecone.backupGateTimeout": Cluster, gate_timeout, backup.gate_timeout_ms, unstable;
     /// Maximum bytes of Raft log that a node keeps for the next backup. Beyond that, the backup stores a new base.
-    "bristlecone.backupMaxUnshippedBytes": Cluster, number, backup.unshipped_bytes_max;
+    "bristlecone.backupMaxUnshippedBytes": Cluster, number, backup.unshipped_bytes_max, unstable;
     /// Rate at which each node reads rows for a backup's base, in bytes per second, or 0 for no limit.
     "bristlecone.backupBaseBytesPerSecond": Cluster, number, backup.base_bytes_per_second;
     /// Rate at which the cluster downloads backups to verify them, in bytes per second, or 0 for no limit.
@@ -668,6 +677,18 @@ mod tests {
                 "bristlecone.maxCommitWindow: \"26ms\" is above the maximum of 25ms",
             ),
             (
+                "bristlecone.backupGateTimeout=2s",
+                "bristlecone.backupGateTimeout: \"2s\" is above the maximum of 1s",
+            ),
+            (
+                "bristlecone.backupGateTimeout=9ms",
+                "bristlecone.backupGateTimeout: \"9ms\" is below the minimum of 10ms",
+            ),
+            (
+                "bristlecone.backupPointInterval=99ms",
+                "bristlecone.backupPointInterval: \"99ms\" is below the minimum of 100ms",
+            ),
+            (
                 "system.enableActivityEagerExecution=1",
                 "system.enableActivityEagerExecution: 1 is neither true nor false",
             ),
@@ -676,6 +697,25 @@ mod tests {
             assert_eq!(format!("{error:#}"), reason);
         }
         assert!("no value".parse::<Setting>().is_err());
+    }
+
+    #[test]
+    fn a_temporal_key_beyond_our_bounds_is_accepted_with_a_note() {
+        let problems = |setting: &str| set_all(&mut Settings::default(), &[setting.parse().expect(setting)]);
+        for (setting, used) in [
+            ("matching.PollerHistoryTTL=6m", "5m"),
+            ("limit.historyMaxPageSize=257", "256"),
+            ("frontend.keepAliveTime=10ms", "1s"),
+            (r#"scheduler.tweakables={"MaxBufferSize":0}"#, "1000"),
+        ] {
+            let found = problems(setting);
+            assert_eq!(found.len(), 1, "{setting}: {found:?}");
+            assert_eq!(found[0].severity, Severity::Note);
+            assert!(found[0].message.contains(&format!("so {used} is used")), "{found:?}");
+        }
+        for setting in ["limit.historyMaxPageSize=256", "frontend.keepAliveTime=1s"] {
+            assert!(problems(setting).is_empty(), "{setting}");
+        }
     }
 
     #[test]

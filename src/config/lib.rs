@@ -56,6 +56,7 @@ pub use self::outbound::{BreakerSettings, OutboundSettings};
 pub use self::overrides::Override;
 pub use self::problem::{Problem, Severity};
 pub use self::protocol::ProtocolSettings;
+pub use self::yaml::yaml_to_json;
 
 /// The default and the highest value of `bristlecone.maxCommitWindow`, in milliseconds.
 const COMMIT_WINDOW_MS_MAX: i64 = 25;

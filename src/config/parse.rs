@@ -1,6 +1,8 @@
 //! Parses and checks the values of settings. The table in `keys.rs` names one of these functions for each key, and
 //! `display.rs` has their inverses.
 
+use std::ops::RangeInclusive;
+
 use anyhow::{Context, anyhow};
 use bristlecone_base::duration::parse_duration;
 use bristlecone_machine::budget::CHUNK_EVENTS_MAX;
@@ -9,8 +11,9 @@ use bristlecone_machine::nexus;
 use bristlecone_machine::schedule::{BUFFER_MAX, ScheduleLimits};
 use serde_json::Value;
 
-use super::COMMIT_WINDOW_MS_MAX;
+use super::backup::{GATE_TIMEOUT_MS, POINT_INTERVAL_MS_MIN};
 pub(super) use super::outbound::{breaker, networks, path};
+use super::{COMMIT_WINDOW_MS_MAX, display};
 
 pub(super) fn number<N: TryFrom<u64>>(limit: &mut N, value: &Value) -> anyhow::Result<()> {
     let given = value.as_u64().ok_or_else(|| anyhow!("{value} is not a whole number"))?;
@@ -41,13 +44,29 @@ pub(super) fn chunk_events(limit: &mut usize, value: &Value) -> anyhow::Result<(
 }
 
 pub(super) fn commit_window(limit: &mut i64, value: &Value) -> anyhow::Result<()> {
-    let mut window_ms = 0;
-    milliseconds(&mut window_ms, value)?;
-    if window_ms > COMMIT_WINDOW_MS_MAX {
-        let problem = format!("is above the maximum of {COMMIT_WINDOW_MS_MAX}ms");
+    milliseconds_within(0..=COMMIT_WINDOW_MS_MAX, limit, value)
+}
+
+pub(super) fn point_interval(limit: &mut i64, value: &Value) -> anyhow::Result<()> {
+    milliseconds_within(POINT_INTERVAL_MS_MIN..=i64::MAX, limit, value)
+}
+
+pub(super) fn gate_timeout(limit: &mut i64, value: &Value) -> anyhow::Result<()> {
+    milliseconds_within(GATE_TIMEOUT_MS, limit, value)
+}
+
+fn milliseconds_within(range: RangeInclusive<i64>, limit: &mut i64, value: &Value) -> anyhow::Result<()> {
+    let mut given_ms = 0;
+    milliseconds(&mut given_ms, value)?;
+    if given_ms < *range.start() {
+        let problem = format!("is below the minimum of {}", display::milliseconds(range.start()));
         return Err(duration_error(value, &problem));
     }
-    *limit = window_ms;
+    if given_ms > *range.end() {
+        let problem = format!("is above the maximum of {}", display::milliseconds(range.end()));
+        return Err(duration_error(value, &problem));
+    }
+    *limit = given_ms;
     Ok(())
 }
 

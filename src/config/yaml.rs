@@ -75,6 +75,12 @@ impl Node {
     }
 }
 
+/// Returns the first document of a YAML text as JSON, or `None` if the text is invalid or empty.
+pub fn yaml_to_json(text: &str) -> Option<Value> {
+    let document = parse(text, &mut Vec::new()).ok()??;
+    Some(document.to_json())
+}
+
 /// Parses the first document, if there is one. Adds a warning to `problems` if a later document is not empty.
 ///
 /// # Errors

@@ -32,6 +32,10 @@ pub const FRAMING_BYTES: usize = HEADER_BYTES + CHECKSUM_BYTES;
 
 const MAGIC: [u8; 4] = *b"BCBK";
 const FORMAT: u8 = 1;
+const _: () = assert!(
+    FORMAT == 1,
+    "the reader accepts only FORMAT, and must go on accepting the objects of release 0.1, which have format 1"
+);
 const CHECKSUM_BYTES: usize = 32;
 /// The fastest regular level, because a backup shares the CPU with the node's requests.
 const ZSTD_LEVEL: i32 = 1;

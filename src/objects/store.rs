@@ -404,7 +404,7 @@ impl Store {
         let scheme = self.uri.scheme().as_str();
         let name = operation.label();
         let result = outcome.as_ref().map_or_else(Error::label, |_| "ok");
-        metrics::counter!("object_store_requests", "scheme" => scheme, "operation" => name, "result" => result)
+        metrics::counter!("object_store_requests", "scheme" => scheme, "operation" => name, "outcome" => result)
             .increment(1);
         metrics::histogram!("object_store_latency", "scheme" => scheme, "operation" => name).record(began.elapsed());
 

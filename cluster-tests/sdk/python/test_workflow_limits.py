@@ -468,7 +468,7 @@ async def test_the_test_server_skips_time_while_runs_wait_and_metrics_count_them
         naps = [await env.client.start_workflow(Nap.run, id=id, task_queue=QUEUE) for id in "abc"]
 
         async def are_counted():
-            labels = 'namespace="default",workflow_type="Nap"'
+            labels = 'namespace="default",workflowType="Nap"'
             gauges = "workflow_limit_running", "workflow_limit_waiting"
             return [await asyncio.to_thread(counter, port, gauge, labels) for gauge in gauges] == [1, 2]
 

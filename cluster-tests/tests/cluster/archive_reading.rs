@@ -335,7 +335,7 @@ async fn read_from(store: &ObjectStore, signals: usize) {
     wait_for_outage(&api, &request, "did not respond in time").await;
     let failures = scrape::metric(
         metrics_port,
-        "archive_reads{operation=\"history\",result=\"unavailable\"}",
+        "archive_reads{operation=\"history\",outcome=\"unavailable\"}",
     )
     .await;
     assert!(failures >= Some(1.0), "{failures:?}");

@@ -96,7 +96,7 @@ async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
     until("the text output and the gauges", RECOVERY_TIMEOUT, || async {
         let text = stdout(&cluster.command(1, "task-queue", &["limit", "describe", "-t", QUEUE]));
         ensure!(text.contains("fragile API") && text.contains("key-limit"), "{text}");
-        let gauge = format!("concurrency_limit_running{{namespace=\"{NAMESPACE}\",task_queue=\"{QUEUE}\"}} 3");
+        let gauge = format!("concurrency_limit_running{{namespace=\"{NAMESPACE}\",taskqueue=\"{QUEUE}\"}} 3");
         let pages = futures::future::try_join_all(ports.map(|port| scrape::get(port, "/metrics"))).await?;
         ensure!(pages.iter().any(|page| page.contains(&gauge)), "no node has {gauge}");
         Ok(())

@@ -29,7 +29,7 @@ pub const ALL: &[Part] = &[
     part("unit", Kind::QuickOnly, "the unit tests of all crates, and the scripts and properties of the state machine"),
     part("tidy", Kind::QuickOnly, "repository rules: layering, idioms, file sizes, documentation links"),
     part("fuzz", Kind::QuickOnly, "mutated bytes for every decoder (scripts/fuzz runs it for longer)"),
-    part("journey", Kind::QuickOnly, "the Python SDK through a failover, a join, TLS, search, archival and a restore"),
+    part("journey", Kind::QuickOnly, "the Python SDK through a failover, a join, TLS, a restore; the JSON output"),
     part("sim", Kind::Program, "deterministic simulation of whole clusters, and its detection of planted bugs"),
     part("api_fuzz", Kind::Program, "requests generated from the API's descriptors, against three nodes"),
     part("cluster", Kind::Program, "real processes: membership, corrupt files, limits, bad input, archives, backups"),

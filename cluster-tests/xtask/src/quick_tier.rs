@@ -125,6 +125,7 @@ fn run_journey(run: &Run) -> Result<()> {
             "harness",
             "-v",
             "cluster-tests/programs/test_journey.py",
+            "cluster-tests/programs/test_json_output.py",
             "-k",
             filter,
         ])

@@ -9,6 +9,7 @@ use super::{Claims, Roles};
 
 /// The scope of an RPC: one namespace or the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Scope {
     /// One namespace.
     Namespace,
@@ -18,6 +19,7 @@ pub enum Scope {
 
 /// How much an RPC can change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Access {
     /// It only reads.
     Read,
@@ -29,6 +31,7 @@ pub enum Access {
 
 /// The permission that an RPC declares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Permission {
     /// The scope of the RPC.
     pub scope: Scope,
@@ -54,6 +57,7 @@ pub struct CallTarget<'a> {
 
 /// The result of authorization.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Decision {
     /// The call proceeds.
     Allow,

@@ -64,6 +64,7 @@ impl std::ops::BitOr for Roles {
 
 /// An authenticated caller.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Claims {
     /// How the caller authenticated, for the audit log: `jwt`, `api-key`, `admin-key` or `certificate`.
     pub method: &'static str,
@@ -76,4 +77,15 @@ pub struct Claims {
     /// For names in `namespaces` whose roles were granted to one particular namespace, the id of that namespace. A call
     /// then cannot reach another namespace that takes over the name while the call is in flight.
     pub namespace_ids: BTreeMap<String, String>,
+}
+
+impl Claims {
+    /// Returns the claims of a caller who has no roles yet.
+    pub fn new(method: &'static str, subject: impl Into<String>) -> Self {
+        Self {
+            method,
+            subject: subject.into(),
+            ..Self::default()
+        }
+    }
 }

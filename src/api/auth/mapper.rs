@@ -13,6 +13,7 @@ use super::Claims;
 
 /// The credentials of a call. This type does not implement `Debug`, so that it cannot be logged by accident.
 #[derive(Clone, Copy, Default)]
+#[non_exhaustive]
 pub struct Credentials<'a> {
     /// The `authorization` header, such as `Bearer <token>`. `Some("")` if it is present but not valid text.
     pub authorization: Option<&'a str>,
@@ -25,6 +26,7 @@ pub struct Credentials<'a> {
     /// Whether a node without a quorum may accept an API key that its own copy of the metadata lists as active. Set
     /// only for the console's sign-in and cluster status, for the metrics, and for a long poll that is merely told to
     /// poll again.
+    #[doc(hidden)]
     pub allows_stale_key: bool,
 }
 
@@ -37,6 +39,7 @@ impl Credentials<'_> {
 
 /// Why credentials were not accepted. The messages are sent to the caller and logged, so they never contain secrets.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum AuthError {
     /// The credentials are invalid. The call fails with `PERMISSION_DENIED`.
     #[error("{0}")]

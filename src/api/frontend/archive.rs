@@ -239,7 +239,7 @@ impl Frontend {
             Some(code::DATA_LOSS) => "corrupt",
             Some(_) => "rejected",
         };
-        metrics::counter!("archive_reads", "operation" => operation.name, "result" => result).increment(1);
+        metrics::counter!("archive_reads", "operation" => operation.name, "outcome" => result).increment(1);
         outcome
     }
 }

@@ -86,6 +86,7 @@ pub fn http_client(tls: ClientConfig) -> reqwest::ClientBuilder {
 ///
 /// Listeners attach it to each request of the connection, as the extension `Arc<ClientCertificate>`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ClientCertificate {
     /// The subject's distinguished name, such as `CN=worker, O=Example`.
     pub subject: String,

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 /// The files and policy of a TLS listener. The files are reloaded when they change.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TlsOptions {
     /// PEM file with the server's certificate, followed by any intermediate certificates.
     pub cert: PathBuf,
@@ -17,9 +18,23 @@ pub struct TlsOptions {
     pub min_version: TlsVersion,
 }
 
+impl TlsOptions {
+    /// Returns the options of a listener with these PEM files, which accepts only TLS 1.3 and asks for no certificate.
+    pub fn new(cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        Self {
+            cert: cert.into(),
+            key: key.into(),
+            client_ca: None,
+            client_auth: ClientAuth::default(),
+            min_version: TlsVersion::default(),
+        }
+    }
+}
+
 /// Whether clients must present a certificate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
 pub enum ClientAuth {
     /// A certificate is verified if the client presents one.
     #[default]
@@ -30,6 +45,7 @@ pub enum ClientAuth {
 
 /// A version of the TLS protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize, serde::Serialize)]
+#[non_exhaustive]
 pub enum TlsVersion {
     /// TLS 1.2.
     #[value(name = "1.2")]

@@ -39,6 +39,7 @@ pub struct TraceOptions {
 
 /// A transport of OTLP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, Deserialize, serde::Serialize)]
+#[non_exhaustive]
 pub enum Protocol {
     /// gRPC, usually on port 4317.
     #[default]

@@ -133,7 +133,7 @@ pub(super) enum Command {
     /// Show or replace the CA for TLS between nodes.
     #[command(subcommand, after_help = help::CLUSTER_CA)]
     Ca(ca::Command),
-    /// Transfer the leadership of a Raft group to another replica.
+    /// Unstable: transfer the leadership of a Raft group to another replica.
     TransferLeader(transfer_leader::Args),
 }
 

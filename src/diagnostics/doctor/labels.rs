@@ -40,7 +40,6 @@ const SHOWN: &[&str] = &[
     "reason",
     "resource_exhausted_cause",
     "resource_exhausted_scope",
-    "result",
     "scheme",
     "scope",
     "service_name",

@@ -218,7 +218,7 @@ impl Comparison<'_> {
             self.report.next = next;
             self.report.rows += rows;
             self.report.bytes += bytes;
-            counter!("replica_check_bytes_total").increment(bytes);
+            counter!("replica_check_bytes").increment(bytes);
             match verdict {
                 Verdict::Equal => {}
                 Verdict::Minority(nodes) => self.request_repairs(&sample, nodes).await,
@@ -305,7 +305,7 @@ impl Comparison<'_> {
 
     fn skip_all_but<T>(&mut self, kept: &BTreeMap<u64, T>) {
         for node in self.nodes.extract_if(.., |node| !kept.contains_key(node)) {
-            counter!("replica_check_skipped_total").increment(1);
+            counter!("replica_check_skipped").increment(1);
             self.report.skipped.push(node);
         }
     }
@@ -320,7 +320,7 @@ impl Comparison<'_> {
             ?nodes,
             "replicas differ from the majority and will be repaired"
         );
-        counter!("replica_check_differences_total", "outcome" => "repair").increment(1);
+        counter!("replica_check_differences", "outcome" => "repair").increment(1);
         let divergence = Divergence {
             group_id,
             index,
@@ -365,7 +365,7 @@ impl Comparison<'_> {
             ?hashes,
             "replicas differ and no majority agrees, so none is repaired"
         );
-        counter!("replica_check_differences_total", "outcome" => "dispute").increment(1);
+        counter!("replica_check_differences", "outcome" => "dispute").increment(1);
         self.control.health.repair.add_dispute(group, range);
         self.report.is_disputed = true;
     }

@@ -168,7 +168,7 @@ impl Queues {
             .iter()
             .zip(self.describe_limits(&request).statuses)
         {
-            let label = [("workflow_type", if name.is_empty() { "__all__" } else { name.as_str() })];
+            let label = [("workflowType", if name.is_empty() { "__all__" } else { name.as_str() })];
             for (gauge, value) in [
                 ("workflow_limit_max", limit.queue_max.unwrap_or(0).into()),
                 ("workflow_limit_running", status.running),
@@ -200,6 +200,6 @@ fn add_gauges(gauges: &mut SampledGauges, namespace: &Namespace, queue: &str, st
             status.uncounted_shards.len() as u64,
         ),
     ] {
-        gauges.add(namespace, name, [&[], &[("task_queue", queue)]], value as f64);
+        gauges.add(namespace, name, [&[], &[("taskqueue", queue)]], value as f64);
     }
 }

@@ -141,7 +141,7 @@ pub fn sample(gauges: &mut SampledGauges, view: &MetaView) {
         let progress = migration.progress.clone().unwrap_or_default();
         let mut set = |name, value: f64| gauges.max(&entry.metrics, name, [&[], &[]], value);
         if is_unfinished(migration) {
-            set("migration_runs_total", progress.runs_total as f64);
+            set("migration_runs", progress.runs_total as f64);
             set("migration_runs_copied", progress.runs_copied as f64);
             set("migration_backlog", progress.backlog as f64);
             set("migration_paused", f64::from(u8::from(phase.pauses_polls())));

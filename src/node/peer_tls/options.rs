@@ -15,6 +15,7 @@ use bristlecone_transport::tls::{Credentials, Trust, token};
 /// How nodes authenticate each other. All nodes of a cluster must use the built-in CA, or all must use external
 /// certificates.
 #[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum PeerTlsOptions {
     /// The built-in CA, with this join token: one word of at least 32 random characters.
     JoinToken(String),
@@ -26,6 +27,7 @@ pub enum PeerTlsOptions {
 
 /// The PEM files of a node with external certificates. They are reloaded when they change.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PeerCertificates {
     /// The node's certificate, followed by any intermediates. It must allow server and client authentication.
     pub cert: PathBuf,
@@ -48,6 +50,7 @@ pub(super) enum Source {
 impl PeerTlsOptions {
     /// Checks the files as a starting node does, blocking the calling thread. Returns the token's or the certificate's
     /// path with the result, or `None` if there are no files.
+    #[doc(hidden)]
     pub fn check(&self) -> Option<(&Path, anyhow::Result<()>)> {
         match self {
             Self::JoinToken(_) => None,
@@ -66,6 +69,16 @@ impl PeerTlsOptions {
 impl PeerCertificates {
     /// The default of [`PeerCertificates::name`].
     pub const NAME_DEFAULT: &str = "bristlecone-peer";
+
+    /// Returns the settings for these PEM files, with the default name.
+    pub fn new(cert: impl Into<PathBuf>, key: impl Into<PathBuf>, ca: impl Into<PathBuf>) -> Self {
+        Self {
+            cert: cert.into(),
+            key: key.into(),
+            ca: ca.into(),
+            name: Self::NAME_DEFAULT.to_owned(),
+        }
+    }
 
     fn paths(&self) -> Vec<PathBuf> {
         vec![self.cert.clone(), self.key.clone(), self.ca.clone()]

@@ -248,7 +248,7 @@ pub struct Settings {
     pub(super) admin_key_file: Option<PathBuf>,
     /// Back up continuously to this absolute path, or s3://, gs:// or az:// URI, and keep 7 days unless `backup
     /// schedule` says otherwise. Give every node the same value. A node with an empty data directory creates no cluster
-    /// while there are backups in that location.
+    /// while there are backups in that location. Support for gs:// is a preview.
     #[arg(long, env = "BRISTLECONE_BACKUP_TO", value_name = "PATH_OR_URI")]
     pub(super) backup_to: Option<String>,
     /// File with the keys that encrypt backups, from `backup generate-key`. Give every node the same file, and keep a
@@ -256,7 +256,8 @@ pub struct Settings {
     #[arg(long, env = "BRISTLECONE_BACKUP_KEY_FILE", value_name = "FILE")]
     pub(super) backup_key_file: Option<PathBuf>,
     /// Archive location for namespaces that do not set their own: s3://, gs://, az:// or file://. A directory must be
-    /// shared by all nodes [default: the directory bristlecone-archive next to --data-dir].
+    /// shared by all nodes. Support for gs:// is a preview [default: the directory bristlecone-archive next to
+    /// --data-dir].
     #[arg(long, env = "BRISTLECONE_ARCHIVAL_URI", value_name = "URI")]
     pub(super) archival_uri: Option<String>,
     /// URI prefixes that namespaces may use as their archive location, in addition to --archival-uri.

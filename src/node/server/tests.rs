@@ -8,7 +8,7 @@ use std::time::Duration;
 use bristlecone_api::auth::{AuthError, ClaimMapper, ClaimMapperWrapper, Claims, Credentials, Roles};
 use bristlecone_base::in_flight::wait_until;
 use bristlecone_base::tls::client::{ApiKey, ClientTls, Connector, Flags, Trust};
-use bristlecone_base::tls::{ClientAuth, TlsOptions, TlsVersion};
+use bristlecone_base::tls::{ClientAuth, TlsOptions};
 use bristlecone_base::traces::Protocol;
 use bristlecone_proto::admin::LeaveNodeRequest;
 use bristlecone_proto::grpc::{AdminServiceClient, WorkflowServiceClient};
@@ -260,10 +260,8 @@ impl ClaimMapperWrapper for Guest {
         if credentials.authorization != Some("Bearer guest") {
             return inner.claims(credentials);
         }
-        let claims = Claims {
-            namespaces: [("shop".to_string(), Roles::WRITE)].into(),
-            ..Claims::default()
-        };
+        let mut claims = Claims::new("session", "guest");
+        claims.namespaces.insert("shop".to_string(), Roles::WRITE);
         Box::pin(async { Ok(Some(Arc::new(claims))) })
     }
 }
@@ -330,16 +328,8 @@ async fn rejects_what_the_command_line_rejects() {
     std::fs::write(&file, "log-level = 'debug'").unwrap();
     let memory = || Server::builder().in_memory();
     let exposed = || memory().listen("192.0.2.1:7233").internal_listen("127.0.0.1:0");
-    let cert = "c".into();
-    let key = "k".into();
-    let client_auth = ClientAuth::Required;
-    let without_ca = TlsOptions {
-        cert,
-        key,
-        client_ca: None,
-        client_auth,
-        min_version: TlsVersion::default(),
-    };
+    let mut without_ca = TlsOptions::new("c", "k");
+    without_ca.client_auth = ClientAuth::Required;
     let cases = [
         (memory().tls(without_ca), "needs CAs"),
         (Server::builder(), "either a data directory or in_memory"),

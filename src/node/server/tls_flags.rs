@@ -66,12 +66,11 @@ impl TlsFlags {
             tls_client_ca.is_some() || tls_client_auth.is_none(),
             "--tls-client-auth needs CAs to verify clients with; add --tls-client-ca, or client-ca.crt to --tls-dir"
         );
-        Ok(Some(TlsOptions {
-            cert,
-            key,
-            client_ca: tls_client_ca,
-            client_auth: tls_client_auth.unwrap_or_default(),
-            min_version: tls_min_version.unwrap_or_default(),
-        }))
+
+        let mut options = TlsOptions::new(cert, key);
+        options.client_ca = tls_client_ca;
+        options.client_auth = tls_client_auth.unwrap_or_default();
+        options.min_version = tls_min_version.unwrap_or_default();
+        Ok(Some(options))
     }
 }

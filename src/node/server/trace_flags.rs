@@ -308,7 +308,7 @@ fn url(given: Option<Given>, protocol: Protocol, is_insecure: bool) -> anyhow::R
             let path = format!("{}{TRACES_PATH}", base.strip_suffix(TRACES_PATH).unwrap_or(base));
             url.set_path(&path);
         }
-        Protocol::Grpc | Protocol::HttpProtobuf => {}
+        _ => {}
     }
     Ok(url)
 }

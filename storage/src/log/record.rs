@@ -37,6 +37,10 @@ use bristlecone_raft_proto::record::LogId;
 
 /// Format version of the records that follow a `Begin` record.
 pub(super) const FORMAT: u32 = 1;
+const _: () = assert!(
+    FORMAT == 1,
+    "the reader accepts only FORMAT, and must go on accepting the logs of release 0.1, which have format 1"
+);
 
 /// Length of a record's frame, excluding the body.
 pub(super) const FRAME: usize = 20;

@@ -147,13 +147,9 @@ async fn mapper_on(node: &SimNode) -> anyhow::Result<Arc<BuiltinClaimMapper>> {
 
 async fn check(mapper: &BuiltinClaimMapper) -> Result<(), AuthError> {
     let header = format!("Bearer {}", key());
-    mapper
-        .claims(Credentials {
-            authorization: Some(&header),
-            ..Credentials::default()
-        })
-        .await
-        .map(drop)
+    let mut credentials = Credentials::default();
+    credentials.authorization = Some(&header);
+    mapper.claims(credentials).await.map(drop)
 }
 
 /// Retries while the node is unavailable, and checks its first final decision.
@@ -165,6 +161,7 @@ async fn settles_on(mapper: &BuiltinClaimMapper, is_valid: bool) -> anyhow::Resu
             (Ok(()), false) => bail!("violated: a revoked key is accepted"),
             (Err(AuthError::Invalid(reason)), true) => bail!("violated: an acknowledged key is denied: {reason}"),
             (Err(AuthError::Unavailable(reason)), _) => ensure!(Instant::now() < end, "still unavailable: {reason}"),
+            (Err(other), _) => bail!("unexpected error: {other}"),
         }
     }
 }

@@ -99,7 +99,7 @@ async fn keys_follow_the_provider_and_survive_its_outages() {
     assert!(
         server
             .metric(&format!(
-                "auth_jwks_fetches{{issuer=\"{rotating}\",result=\"failure\"}}"
+                "auth_jwks_fetches{{issuer=\"{rotating}\",outcome=\"failure\"}}"
             ))
             .await
             > 0.0

@@ -46,9 +46,11 @@ fn errors_name_the_settings_of_limits() {
         }
     }
 
-    let limits = keys
-        .iter()
-        .filter(|(_, row)| ["_max;", "_min;", " rate,"].iter().any(|part| row.contains(part)));
+    let limits = keys.iter().filter(|(_, row)| {
+        ["_max;", "_max,", "_min;", "_min,", " rate,"]
+            .iter()
+            .any(|part| row.contains(part))
+    });
     let limits: Vec<&str> = limits
         .filter(|(_, row)| !row.contains(" flag,"))
         .map(|(key, _)| *key)

@@ -2,6 +2,7 @@
 
 mod errors;
 mod idioms;
+mod versions;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -143,7 +143,7 @@ impl KeySource {
     /// Counts a fetch, and logs it if its outcome differs from that of the previous one.
     fn report(&self, issuer: &str, error: Option<String>, last_error: &mut Option<String>) {
         let result = if error.is_none() { "success" } else { "failure" };
-        metrics::counter!("auth_jwks_fetches", "issuer" => issuer.to_string(), "result" => result).increment(1);
+        metrics::counter!("auth_jwks_fetches", "issuer" => issuer.to_string(), "outcome" => result).increment(1);
         if error == *last_error {
             return;
         }

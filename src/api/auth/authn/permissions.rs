@@ -16,6 +16,7 @@ const ROLE_WORDS: [(&str, Roles); 6] = [
 
 impl Claims {
     /// Returns the roles as a list of permissions, such as `orders:write` or `temporal-system:admin`.
+    #[doc(hidden)]
     pub fn permissions(&self) -> Vec<String> {
         let namespaces = self.namespaces.iter().map(|(name, roles)| (name.as_str(), *roles));
         let mut permissions = Vec::new();

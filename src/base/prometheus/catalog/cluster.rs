@@ -18,12 +18,12 @@ pub(super) const METRICS: &[Metric] = &[
         "node_starved",
         "1 while timeouts are extended because this node, or most of its peers, are short of CPU or disk time.",
     )
-    .transient(),
+    .transient().unstable(),
     gauge(
         "node_scheduling_delay_seconds",
         "Median delay of this node's timers and log syncs in the last 5 seconds.",
     )
-    .transient(),
+    .transient().unstable(),
     gauge(
         "clock_offset_seconds",
         "How far this node's clock is ahead of the median clock. 0 if no peer is sending heartbeats.",
@@ -33,7 +33,7 @@ pub(super) const METRICS: &[Metric] = &[
         "clock_gap_seconds",
         "How far the time of a group that this node leads is ahead of its clock, at most. 0 up to two seconds.",
     )
-    .transient(),
+    .transient().unstable(),
     gauge(
         "cluster_problem",
         "1 while this node finds a problem of the kind, and otherwise 0. The runbook lists the kinds. Absent or NaN \
@@ -63,7 +63,7 @@ pub(super) const METRICS: &[Metric] = &[
     .by(&["reason"])
     .zeroed(&[&[
         "factor", "leave", "rebuild", "drain", "spread", "disk", "balance", "operator",
-    ]]),
+    ]]).unstable(),
     counter(
         "cluster_moves_abandoned",
         "Moves that this node aborted as the metadata leader.",
@@ -75,31 +75,31 @@ pub(super) const METRICS: &[Metric] = &[
         "target_leaving",
         "target_unreachable",
         "obsolete",
-    ]]),
+    ]]).unstable(),
     counter(
         "cluster_automatic_splits",
         "Splits that this node began as the metadata leader.",
     )
     .by(&["reason"])
-    .zeroed(&[&["nodes", "size", "load"]]),
+    .zeroed(&[&["nodes", "size", "load"]]).unstable(),
     gauge(
         "leader_job_last_success_timestamp_seconds",
         "Unix time of the last success of a job of the metadata leader on this node. 0 if there was none.",
     )
     .by(&["name"])
-    .transient(),
+    .transient().unstable(),
     gauge(
         "leader_job_last_error_timestamp_seconds",
         "Unix time of the last error of a job of the metadata leader on this node. 0 if there was none.",
     )
     .by(&["name"])
-    .transient(),
+    .transient().unstable(),
     gauge(
         "leader_job_failing_seconds",
         "How long a job of the metadata leader has been failing. 0 on all other nodes.",
     )
     .by(&["name"])
-    .transient(),
+    .transient().unstable(),
     gauge(
         "cluster_unreachable_nodes",
         "Members that have been silent for two seconds.",
@@ -122,7 +122,7 @@ pub(super) const METRICS: &[Metric] = &[
         "Restore points that this standby node has not applied yet.",
     )
     .transient()
-    .on_first_use(),
+    .on_first_use().unstable(),
     gauge(
         "standby_lag_seconds",
         "The age of the oldest restore point that this standby node has not applied, or 0.",
@@ -156,22 +156,22 @@ pub(super) const METRICS: &[Metric] = &[
         .transient(),
     gauge("raft_term", "The term of this node's replica.")
         .by(GROUP)
-        .transient(),
+        .transient().unstable(),
     gauge("raft_last_index", "The last index in the log of this node's replica.")
         .by(GROUP)
-        .transient(),
+        .transient().unstable(),
     gauge(
         "raft_applied_index",
         "The last index that this node's replica has applied.",
     )
     .by(GROUP)
-    .transient(),
+    .transient().unstable(),
     gauge(
         "raft_feature_level",
         "The highest feature level that the replica has applied.",
     )
     .by(GROUP)
-    .transient(),
+    .transient().unstable(),
     gauge(
         "raft_has_leader",
         "1 if this node's replica knows a leader of the group.",
@@ -182,7 +182,7 @@ pub(super) const METRICS: &[Metric] = &[
         "raft_sleeping_groups",
         "Idle groups that this node leads without sending heartbeats.",
     )
-    .transient(),
+    .transient().unstable(),
     gauge(
         "raft_replica_lag_entries",
         "Log entries that the replica on `peer` is missing. Only the leader reports it.",
@@ -207,7 +207,7 @@ pub(super) const METRICS: &[Metric] = &[
     )
     .by(GROUP)
     .transient(),
-    histogram("raft_proposal_bytes", Bytes, "Bytes of rows per proposed batch."),
+    histogram("raft_proposal_bytes", Bytes, "Bytes of rows per proposed batch.").unstable(),
     histogram(
         "raft_commit_latency",
         FineSeconds,
@@ -217,20 +217,20 @@ pub(super) const METRICS: &[Metric] = &[
         "raft_apply_latency",
         FineSeconds,
         "Seconds per write of committed entries to the state store.",
-    ),
+    ).unstable(),
     histogram(
         "raft_read_barrier_latency",
         FineSeconds,
         "Seconds to confirm leadership with a quorum before a read.",
-    ),
+    ).unstable(),
     counter(
         "raft_append_requests",
         "Appends, commit notifications and heartbeats that this node sent to followers.",
-    ),
+    ).unstable(),
     counter(
         "raft_read_barrier_failures",
         "Read barriers that found no quorum, or another leader.",
-    ),
+    ).unstable(),
     counter(
         "raft_snapshots_sent",
         "Snapshots that this node sent and that their receiver installed.",
@@ -243,18 +243,18 @@ pub(super) const METRICS: &[Metric] = &[
     counter(
         "raft_snapshot_discarded_bytes",
         "Bytes of snapshots that this node received and then discarded, for example because their sender stopped.",
-    ),
+    ).unstable(),
     counter("raft_snapshots_installed", "Snapshots that this node installed."),
     gauge(
         "peer_relayed",
         "1 if this node reaches the member only through a relay.",
     )
     .by(&["peer", "peer_name"])
-    .transient(),
+    .transient().unstable(),
     counter(
         "peer_connections_relayed",
         "Connections between two other nodes that this node has relayed.",
-    ),
+    ).unstable(),
     gauge(
         "peer_reachable",
         "1 if this node has heard from the member in the last two seconds.",
@@ -275,18 +275,18 @@ pub(super) const METRICS: &[Metric] = &[
     counter(
         "peer_writes",
         "Writes to the connections with other nodes. Under load, each carries several messages.",
-    ),
+    ).unstable(),
     counter(
         "metadata_barrier_failures",
         "Times that this node could not confirm that its metadata is current.",
-    ),
+    ).unstable(),
     counter("internal_retries", "Retries of the node's own operations.")
         .by(&["operation"])
-        .on_first_use(),
+        .on_first_use().unstable(),
     counter(
         "join_retries",
         "Rounds in which a new node asked all its seeds and had to keep waiting.",
-    ),
+    ).unstable(),
     counter(
         "members_replaced",
         "Members that this node removed because they came back with an empty disk.",
@@ -296,7 +296,7 @@ pub(super) const METRICS: &[Metric] = &[
         "Messages that were not sent to another node because too many were waiting.",
     )
     .by(&["kind"])
-    .zeroed(&[&["long_poll", "task_queue_notice"]]),
+    .zeroed(&[&["long_poll", "task_queue_notice"]]).unstable(),
     counter(
         "peer_handshakes_refused",
         "Handshakes of other nodes that this node refused.",
@@ -308,7 +308,7 @@ pub(super) const METRICS: &[Metric] = &[
         "Lookups of other nodes' names. A slow one took more than a second.",
     )
     .by(&["outcome"])
-    .zeroed(&[&["ok", "slow", "failed"]]),
+    .zeroed(&[&["ok", "slow", "failed"]]).unstable(),
     gauge(
         "dynamic_config_rejected",
         "1 while the dynamic configuration file is invalid.",

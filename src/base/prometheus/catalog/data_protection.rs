@@ -21,7 +21,8 @@ pub(super) const METRICS: &[Metric] = &[
         "Entries that this node has appended to the owner log.",
     )
     .by(&["kind"])
-    .zeroed(&[&["stop", "run"]]),
+    .zeroed(&[&["stop", "run"]])
+    .unstable(),
     counter("backup_gaps", "Interruptions of continuous backup."),
     counter(
         "backup_failures",
@@ -33,11 +34,13 @@ pub(super) const METRICS: &[Metric] = &[
         "backup_pause_seconds",
         Seconds,
         "Seconds for which taking a restore point paused this node's writes.",
-    ),
+    )
+    .unstable(),
     gauge(
         "backup_unshipped_bytes",
         "Size of the log that this node keeps for the backup.",
-    ),
+    )
+    .unstable(),
     counter("backup_stored_bytes", "Bytes that this node uploaded.")
         .by(&["kind"])
         .zeroed(&[&["log", "base"]]),
@@ -72,7 +75,7 @@ pub(super) const METRICS: &[Metric] = &[
     .by(NAMESPACE),
     counter("archival_failures", "Batches in which a run could not be archived.").by(NAMESPACE),
     counter("archive_reads", "Calls that read an archive.")
-        .by(&["operation", "result"])
+        .by(&["operation", "outcome"])
         .zeroed(&[
             &["history", "list"],
             &["ok", "not_found", "unavailable", "corrupt", "rejected"],
@@ -84,13 +87,11 @@ pub(super) const METRICS: &[Metric] = &[
          the call ran again here.",
     )
     .by(&["event"])
-    .on_first_use(),
-    gauge(
-        "migration_runs_total",
-        "Runs that a migration or an export has to copy.",
-    )
-    .by(NAMESPACE)
-    .on_first_use(),
+    .on_first_use()
+    .unstable(),
+    gauge("migration_runs", "Runs that a migration or an export has to copy.")
+        .by(NAMESPACE)
+        .on_first_use(),
     gauge(
         "migration_runs_copied",
         "Runs that a migration or an export has copied.",
@@ -111,10 +112,10 @@ pub(super) const METRICS: &[Metric] = &[
     .on_first_use(),
     counter(
         "object_store_requests",
-        "Calls to object stores, each counted once however often it was tried. The result is `ok`, `not_found`, \
+        "Calls to object stores, each counted once however often it was tried. The outcome is `ok`, `not_found`, \
          `unavailable`, `denied` or `invalid`.",
     )
-    .by(&["operation", "result", "scheme"]),
+    .by(&["operation", "outcome", "scheme"]),
     histogram(
         "object_store_latency",
         Seconds,
@@ -128,17 +129,19 @@ pub(super) const METRICS: &[Metric] = &[
     .by(STORE),
     gauge("repair_in_progress", "1 while this node is rebuilding its store."),
     counter(
-        "replica_check_differences_total",
+        "replica_check_differences",
         "Differences between replicas that this node found.",
     )
     .by(&["outcome"])
     .zeroed(&[&["repair", "dispute"]]),
     counter(
-        "replica_check_bytes_total",
+        "replica_check_bytes",
         "Bytes of rows that this node has compared between replicas.",
-    ),
+    )
+    .unstable(),
     counter(
-        "replica_check_skipped_total",
+        "replica_check_skipped",
         "Replicas that were left out of a comparison, and failed comparisons.",
-    ),
+    )
+    .unstable(),
 ];

@@ -4,8 +4,8 @@ use super::Buckets::Seconds;
 use super::{Metric, counter, gauge, histogram};
 
 const QUEUE: &[&str] = &["namespace", "operation", "service_name", "task_type", "taskqueue"];
-const LIMIT: &[&str] = &["namespace", "task_queue"];
-const WORKFLOWS: &[&str] = &["namespace", "workflow_type"];
+const LIMIT: &[&str] = &["namespace", "taskqueue"];
+const WORKFLOWS: &[&str] = &["namespace", "workflowType"];
 
 pub(super) const METRICS: &[Metric] = &[
     gauge(
@@ -47,24 +47,30 @@ pub(super) const METRICS: &[Metric] = &[
         "Times that a rate limit kept a waiting poll from its task.",
     )
     .by(QUEUE),
-    gauge("parked_polls", "Polls of workers that are waiting on this node.").transient(),
-    gauge("task_queues", "Task queues whose broker is on this node."),
+    gauge("parked_polls", "Polls of workers that are waiting on this node.")
+        .transient()
+        .unstable(),
+    gauge("task_queues", "Task queues whose broker is on this node.").unstable(),
     counter(
         "task_queue_offers_not_held",
         "Offers of tasks that a broker dropped, because the node was at a limit. The shards keep the tasks.",
-    ),
+    )
+    .unstable(),
     counter(
         "task_queue_offers_missed",
         "Times that a broker found that it was missing a shard's tasks, and asked for them.",
-    ),
+    )
+    .unstable(),
     counter(
         "task_queue_list_scans",
         "Times that a shard read its stored tasks to list task queues.",
-    ),
+    )
+    .unstable(),
     counter(
         "task_queue_evictions",
         "Idle task queues that were unloaded to make room.",
-    ),
+    )
+    .unstable(),
     counter(
         "task_queue_polls_rejected",
         "Polls that were rejected because too many were waiting, or too many task queues were being polled.",
@@ -72,19 +78,23 @@ pub(super) const METRICS: &[Metric] = &[
     counter(
         "task_queue_polls_withdrawn",
         "Idle polls of sticky queues that a broker ended with an empty response, to free their pollers.",
-    ),
+    )
+    .unstable(),
     counter(
         "task_undos_failed",
         "Undelivered tasks that could not be put back, and wait for their timeout.",
-    ),
+    )
+    .unstable(),
     counter(
         "task_undos_not_retried",
         "Attempts to put an undelivered task back that got no retries, because too many others were waiting.",
-    ),
+    )
+    .unstable(),
     counter(
         "task_claims_misrouted",
         "Matches that a shard rejected because of the worker's version.",
-    ),
+    )
+    .unstable(),
     counter(
         "worker_commands_sent",
         "Activity cancellations that were sent to workers.",
@@ -108,19 +118,23 @@ pub(super) const METRICS: &[Metric] = &[
         "concurrency_limit_uncounted_shards",
         "Shards whose counts the broker is waiting for.",
     )
-    .by(LIMIT),
+    .by(LIMIT)
+    .unstable(),
     counter(
         "concurrency_limit_recalls",
         "Reads of waiting tasks from disk, because their fairness key has a free permit again.",
-    ),
+    )
+    .unstable(),
     counter(
         "concurrency_limit_recounts",
         "Recounts after a failover, a lost message or a refused claim.",
-    ),
+    )
+    .unstable(),
     counter(
         "concurrency_limit_claims_refused",
         "Starts that a shard refused because the broker was out of date.",
-    ),
+    )
+    .unstable(),
     gauge(
         "workflow_limit_max",
         "The limit on running workflows, or 0 if only keys are limited.",
@@ -137,7 +151,8 @@ pub(super) const METRICS: &[Metric] = &[
         "workflow_limit_counting",
         "1 while no run may begin because runs are being counted.",
     )
-    .by(WORKFLOWS),
+    .by(WORKFLOWS)
+    .unstable(),
     counter(
         "worker_deployment_polls_rejected",
         "Polls that could not register their task queue.",
@@ -151,7 +166,8 @@ pub(super) const METRICS: &[Metric] = &[
     gauge(
         "worker_deployments_propagating",
         "Deployments whose routing some shard may not use yet.",
-    ),
+    )
+    .unstable(),
     gauge(
         "worker_deployment_versions_draining",
         "Versions that are draining, as reported by the metadata leader.",
@@ -159,5 +175,6 @@ pub(super) const METRICS: &[Metric] = &[
     counter(
         "worker_deployment_job_failures",
         "Failed attempts to propagate a routing or to check a version.",
-    ),
+    )
+    .unstable(),
 ];

@@ -14,7 +14,8 @@
 //! 5. If a gauge describes something that can go away, such as a replica, mark it [`Metric::transient`] and set it in
 //!    every round of `node::metrics`.
 //! 6. Have `cluster-tests/monitoring/mixed_load.py` cause a series, or mark the metric [`Metric::on_first_use`].
-//! 7. Regenerate the reference with `BRISTLECONE_REWRITE=1 scripts/test unit`.
+//! 7. Mark it [`Metric::unstable`] if it describes a mechanism that may change. Otherwise its name becomes a promise.
+//! 8. Regenerate the reference with `BRISTLECONE_REWRITE=1 scripts/test unit`.
 
 mod cluster;
 mod data_protection;
@@ -104,6 +105,8 @@ pub struct Metric {
     pub is_total: bool,
     /// Whether it has series only after a rare event. See [`Self::on_first_use`].
     pub is_on_first_use: bool,
+    /// Whether later releases keep its name, type and labels. See [`Self::unstable`].
+    pub is_stable: bool,
 }
 
 /// The type of a metric.
@@ -161,6 +164,14 @@ impl Metric {
     pub const fn on_first_use(self) -> Self {
         Self {
             is_on_first_use: true,
+            ..self
+        }
+    }
+
+    /// Marks a metric that describes an internal mechanism, so any release may change or remove it.
+    pub const fn unstable(self) -> Self {
+        Self {
+            is_stable: false,
             ..self
         }
     }
@@ -232,6 +243,7 @@ const fn counter(name: &'static str, help: &'static str) -> Metric {
         is_transient: false,
         is_total: false,
         is_on_first_use: false,
+        is_stable: true,
     }
 }
 

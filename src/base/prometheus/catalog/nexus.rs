@@ -61,7 +61,8 @@ pub(super) const METRICS: &[Metric] = &[
         "Calls that could not be attempted or recorded, and are tried again.",
     )
     .by(NAMESPACE)
-    .on_first_use(),
+    .on_first_use()
+    .unstable(),
     gauge("outbound_circuits_open", "Destinations whose circuit breaker is open."),
     counter("outbound_circuits_opened", "Times that a circuit breaker opened.")
         .by(NAMESPACE)

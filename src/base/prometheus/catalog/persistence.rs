@@ -60,27 +60,32 @@ pub(super) const METRICS: &[Metric] = &[
         "visibility_search_cost",
         "The work of this node's searches, in index rows. A record counts as 32.",
     )
-    .on_first_use(),
+    .on_first_use()
+    .unstable(),
     counter(
         "visibility_search_records",
         "Visibility records that this node's searches have read.",
     )
-    .on_first_use(),
+    .on_first_use()
+    .unstable(),
     counter(
         "visibility_slow_searches",
         "Searches of a shard that were moved to the queue of slow searches.",
     )
-    .on_first_use(),
+    .on_first_use()
+    .unstable(),
     counter(
         "visibility_short_pages",
         "Lists that returned a short page because they ran out of time.",
     )
-    .on_first_use(),
+    .on_first_use()
+    .unstable(),
     counter(
         "namespace_deletion_removals",
         "Runs and entities of deleted namespaces that were removed.",
     )
-    .on_first_use(),
+    .on_first_use()
+    .unstable(),
     counter(
         "task_requests",
         "Work that shards start by themselves. `TimerActiveTaskWake` handles the due timers and timeouts of one \

@@ -122,7 +122,8 @@ pub(super) const METRICS: &[Metric] = &[
     counter(
         "service_texts_repaired",
         "Failures' messages and other texts that were not UTF-8 and were repaired. A migration counts each read.",
-    ),
+    )
+    .unstable(),
     counter(
         "service_fields_not_honored",
         "Requests with a `field` that the server does not act on, by its `treatment`.",
@@ -131,11 +132,13 @@ pub(super) const METRICS: &[Metric] = &[
     counter(
         "service_waits_ended_by_deletion",
         "Long polls that ended because their namespace was deleted.",
-    ),
+    )
+    .unstable(),
     counter(
         "service_waits_interrupted",
         "Long polls that were told to poll again in place of a transient error.",
-    ),
+    )
+    .unstable(),
     counter("visibility_queries_rejected", "Searches whose query was not accepted.")
         .by(&["reason"])
         .zeroed(&[&["invalid", "too_large"]]),
@@ -146,7 +149,8 @@ pub(super) const METRICS: &[Metric] = &[
     counter(
         "batch_job_crashes",
         "Crashes of a node while it ran a batch job, counted for each job by the node that takes the job over.",
-    ),
+    )
+    .unstable(),
     counter("http_service_requests", "Calls of the JSON API.").by(&["operation"]),
     counter(
         "http_requests_blocked",

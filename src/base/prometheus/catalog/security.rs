@@ -31,12 +31,12 @@ pub(super) const METRICS: &[Metric] = &[
     .by(&["files", "outcome"])
     .on_first_use(),
     counter("auth_jwks_fetches", "Fetches of a configured issuer's signing keys.")
-        .by(&["issuer", "result"])
+        .by(&["issuer", "outcome"])
         .on_first_use(),
     counter(
         "auth_jwt_signature_checks",
         "Tokens that were not in the cache and needed a signature check.",
-    ),
+    ).unstable(),
     counter("service_errors_unauthorized", "Calls that were denied.").by(&["cause", "operation"]),
     counter(
         "service_errors_authorize_failed",

@@ -42,7 +42,8 @@ pub(super) const METRICS: &[Metric] = &[
         "Events that large resets have written to their new runs, chunk by chunk.",
     )
     .by(NAMESPACE)
-    .on_first_use(),
+    .on_first_use()
+    .unstable(),
     histogram("history_size", Bytes, "Bytes in the history of a run when it closes.").by(OPERATION),
     histogram("history_count", Count, "Events in the history of a run when it closes.").by(OPERATION),
     histogram(

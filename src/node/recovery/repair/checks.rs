@@ -146,7 +146,7 @@ async fn compare(ctx: &ReconcilerContext, group_id: u64, range: KeyRange) -> Opt
         match comparison.step().await {
             Ok(bytes) => sleep(Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND)).await,
             Err(rejection) => {
-                metrics::counter!("replica_check_skipped_total").increment(1);
+                metrics::counter!("replica_check_skipped").increment(1);
                 tracing::info!(
                     group = group_id,
                     reason = rejection.message,
