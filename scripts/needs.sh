@@ -131,6 +131,45 @@ need_release_build() {
   [ "$BRISTLECONE_RELEASE_BIN" != "$(server_path release)" ] || (build_release --bin bristlecone)
 }
 
+# Makes a quick build of the commit in cluster-tests/upgrades/baseline.txt, once, and exports its path as
+# BRISTLECONE_BASELINE_BIN. Set that variable to upgrade from another binary. A baseline that cannot be built is no
+# reason to skip the test, so this succeeds anyway, and the test fails.
+need_baseline() {
+  local commit dir
+  [ -z "${BRISTLECONE_BASELINE_BIN:-}" ] || return 0
+  commit=$(<"$root/cluster-tests/upgrades/baseline.txt")
+  dir=$tools/baseline-$commit
+  export BRISTLECONE_BASELINE_BIN=$dir/bristlecone
+  [ ! -x "$dir/bristlecone" ] || return 0
+  if ! git -C "$root" cat-file -e "$commit^{commit}" 2>/dev/null; then
+    say "cannot build the baseline: this checkout does not have commit $commit. In a shallow clone, run" \
+      "'git fetch --unshallow'. Or set BRISTLECONE_BASELINE_BIN to a binary of that commit"
+    return 0
+  fi
+  say "building the baseline, commit $commit (up to nine minutes on two cores)"
+  if build_commit "$commit" "$dir/build"; then
+    mv "$dir/build/target/debug/bristlecone" "$dir"
+  else
+    say "cannot build the baseline: its build has failed"
+  fi
+  rm -rf "$dir/build"
+}
+
+# build_commit COMMIT DIR: makes a quick build in DIR/target, with the commit's own scripts and this checkout's tools.
+build_commit() (
+  local commit=$1 dir=$2
+  rm -rf "$dir" && mkdir -p "$dir/target/debug" && git -C "$root" archive "$commit" | tar -x -C "$dir" || exit
+  # Cargo would take our crates of one commit for those of the other, so the builds share no directory. It tells
+  # dependencies apart by their versions, so a copy of those saves time. If the copy fails, they are compiled again.
+  (cd "$target/debug" && tar -c --format=posix --exclude='*bristlecone*' .fingerprint build deps/lib* deps/*.d) |
+    tar -x -C "$dir/target/debug"
+  # The commit has a wrapper of its own, which would call ours as if it were the user's.
+  if [ "${RUSTC_WRAPPER:-}" = "$root/scripts/rustc-wrapper" ]; then RUSTC_WRAPPER=${BRISTLECONE_RUSTC_WRAPPER:-}; fi
+  # shellcheck disable=SC2016 # expanded by the inner shell
+  CARGO_TARGET_DIR=$dir/target BRISTLECONE_COMMIT=${commit:0:12} \
+    bash -c '. "$0/scripts/lib.sh" && tools=$1 && build_quick --locked --bin bristlecone' "$dir" "$tools"
+)
+
 # Builds the server of Temporal's newer release and its schema tool, once, and exports the server's path as
 # BRISTLECONE_NEWER_TEMPORAL.
 need_newer_temporal() {

@@ -146,6 +146,20 @@ mod standby {
     }
 }
 
+mod upgrades {
+    use super::*;
+
+    #[tier(ci, in_memory, needs(python_sdk))]
+    fn ci() {
+        run(&mut pytest("upgrades", "ci"));
+    }
+
+    #[tier(long, in_memory, slow, no_rotation, needs(baseline, python_sdk))]
+    fn long() {
+        run(&mut pytest("upgrades", "long"));
+    }
+}
+
 mod readme {
     use super::*;
 

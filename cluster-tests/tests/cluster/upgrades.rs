@@ -1,6 +1,7 @@
 //! Rolling upgrades, rollbacks and `cluster upgrade`, and the refusal of data below the baseline feature level.
 //!
-//! `--test-feature-level` simulates the next version. `restarts.rs` repeats the upgrade under load.
+//! `--test-feature-level` simulates the next version. `restarts.rs` repeats the upgrade under load, and
+//! `cluster-tests/upgrades` begins with the binary and the data of an earlier commit.
 
 use std::collections::BTreeMap;
 use std::fs;

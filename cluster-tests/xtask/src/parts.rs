@@ -47,6 +47,7 @@ pub const ALL: &[Part] = &[
     part("safeguards", Kind::Python, "grace periods and confirmations of retentions, resumes, restores and backups"),
     part("service", Kind::Python, "a node as a service: what it tells systemd, and root's commands on its directories"),
     part("standby", Kind::Python, "a secured standby: bad backups, outages, lost nodes and operators' mistakes"),
+    part("upgrades", Kind::Python, "the frozen data of each release, and a rolling upgrade from the baseline's binary"),
     part("readme", Kind::Python, "the commands of scripts/cluster, and the book's failover demo"),
     part("aged", Kind::Python, "stores with a month of runs, and the benchmark of scripts/aged-store"),
     part("benchmarks", Kind::Python, "short runs of scripts/bench, and its statistics"),
