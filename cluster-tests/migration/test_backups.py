@@ -70,7 +70,7 @@ async def test_a_backup_from_before_the_cutover_does_not_return_to_temporal(star
         secured.calls.clear()
         assert f"namespace {namespace} stays held" in resume(restored, is_clone)
         assert (await migrate("status"))["phase"] == "suspended"
-        assert "Temporal is outdated" in restored.cli("cluster", "status", succeeds=False)
+        assert "Temporal is outdated" in restored.cli("cluster", "status")
         assert "history.timerProcessorMaxTimeShift" in restored.cli("namespace", "list-defaults", "-n", namespace)
         assert "may have moved" in restored.signal(namespace, "refused", succeeds=False)
         assert ("clone" if is_clone else "--after-restore") in await migrate.start(*KEY, via=secured, succeeds=False)

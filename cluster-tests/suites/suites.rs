@@ -119,6 +119,15 @@ mod one_node {
     }
 }
 
+mod containers {
+    use super::*;
+
+    #[tier(ci, in_memory, needs(python_packages))]
+    fn ci() {
+        run(&mut pytest("programs/test_containers.py", "ci"));
+    }
+}
+
 mod safeguards {
     use super::*;
 

@@ -31,6 +31,7 @@ const NOT_COMPARED: [&str; 2] = ["json ", "retired "];
 const UNSTABLE_JSON: &[&str] = &[
     "archive",
     "cluster ca",
+    "cluster erase-deleted",
     "cluster invite",
     "cluster rebalance",
     "cluster recover",

@@ -44,6 +44,7 @@ pub const ALL: &[Part] = &[
     part("rust", Kind::Python, "workers of the Rust SDK"),
     part("security", Kind::Python, "SDKs and the temporal CLI over TLS, with an API key, a certificate and a JWT"),
     part("one_node", Kind::Python, "one node with the image's defaults: secured, restored, and grown to three"),
+    part("containers", Kind::Python, "auto-setup's variables, tctl's admin calls, and Testcontainers' command"),
     part("safeguards", Kind::Python, "grace periods and confirmations of retentions, resumes, restores and backups"),
     part("service", Kind::Python, "a node as a service: what it tells systemd, and root's commands on its directories"),
     part("standby", Kind::Python, "a secured standby: bad backups, outages, lost nodes and operators' mistakes"),

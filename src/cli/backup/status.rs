@@ -336,7 +336,9 @@ impl StatusView {
 impl SettingsView {
     pub fn describe(&self) -> String {
         let Some(destination) = &self.destination else {
-            return "Backups are off. `bristlecone backup schedule --to URI` turns them on.".to_owned();
+            return "Backups are off. The node setting --backup-to turns them on. A restored cluster continues its \
+                    backups after `bristlecone cluster take-over`."
+                .to_owned();
         };
         let encryption = self
             .key_id

@@ -264,7 +264,7 @@ pub(super) fn protection(turned_on: Protection, is_development: bool) -> Check {
     };
     Check::new("security", measured, "TLS, authorization and node TLS").warn_if(
         !missing.is_empty(),
-        "`bristlecone cert init` creates the files for TLS, authorization and node TLS; see docs/operate/tls.md.",
+        "--secrets-dir turns on TLS, authorization and node TLS, and creates their files; see docs/operate/tls.md.",
     )
 }
 

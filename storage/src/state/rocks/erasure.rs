@@ -12,6 +12,7 @@
 //! - The `MANIFEST` keeps the first and last key of each old table file, until the store is opened again.
 
 use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -24,6 +25,7 @@ use crate::state::store::ErasureProgress;
 
 /// The longest time from the start of one erasure to the start of the next.
 pub const ERASURE_INTERVAL: Duration = Duration::from_secs(14 * 86_400);
+const STAGGER_MAX: Duration = Duration::from_secs(2 * 86_400);
 /// An empty file, whose modification time is the start of the last finished erasure. It is not synced, because losing
 /// it only makes the next erasure begin sooner.
 pub(super) const TIME_FILE: &str = "ERASED";
@@ -149,6 +151,13 @@ impl Erasure {
         self.replaced = None;
         Ok(Step::Wait)
     }
+}
+
+/// Returns a random interval of at most [`ERASURE_INTERVAL`], so that nodes that were created together do not rewrite
+/// their stores at the same time.
+pub(super) fn staggered_interval() -> Duration {
+    let random = RandomState::new().hash_one(());
+    ERASURE_INTERVAL - Duration::from_secs(random % STAGGER_MAX.as_secs())
 }
 
 /// Returns when the last finished erasure began, or else when the store was created.

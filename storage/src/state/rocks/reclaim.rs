@@ -30,7 +30,7 @@ use metrics::gauge;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB};
 use tokio::sync::watch;
 
-use super::erasure::{self, ERASURE_INTERVAL, Erasure, Step};
+use super::erasure::{self, Erasure, Step};
 use super::garbage::{self, Round, Sizes, Table};
 use super::scrub::divide_keys;
 use super::tuning::{RocksOptions, flush_triggers};
@@ -135,6 +135,8 @@ struct Worker {
     is_urgent: bool,
     purge: Purge,
     erasure: Option<Erasure>,
+    /// The age of the last erasure at which the next one begins.
+    erasure_interval: Duration,
     /// When the last finished erasure began.
     erased: SystemTime,
 }
@@ -154,6 +156,7 @@ impl Worker {
     fn new(db: Arc<DB>, directory: PathBuf, is_on_disk: bool, options: RocksOptions, flushes: bool) -> Self {
         Self {
             erasure: None,
+            erasure_interval: erasure::staggered_interval(),
             erased: erasure::last_began(&directory),
             db,
             directory,
@@ -242,7 +245,7 @@ impl Worker {
         gauge!("storage_erasure_age_seconds").set(age.as_secs_f64());
         let mut erasure = match self.erasure.take() {
             Some(erasure) => erasure,
-            None if age >= ERASURE_INTERVAL => Erasure::new(&self.db, watch::Sender::new(ErasureProgress::Rewriting)),
+            None if age >= self.erasure_interval => Erasure::new(&self.db, watch::Sender::new(ErasureProgress::Rewriting)),
             None => return false,
         };
 
