@@ -245,7 +245,9 @@ impl Worker {
         gauge!("storage_erasure_age_seconds").set(age.as_secs_f64());
         let mut erasure = match self.erasure.take() {
             Some(erasure) => erasure,
-            None if age >= self.erasure_interval => Erasure::new(&self.db, watch::Sender::new(ErasureProgress::Rewriting)),
+            None if age >= self.erasure_interval => {
+                Erasure::new(&self.db, watch::Sender::new(ErasureProgress::Rewriting))
+            }
             None => return false,
         };
 
