@@ -104,7 +104,7 @@ class PodmanMachine(Machine):
 
         def is_serving():
             assert self.process.poll() is None, log.read_text()
-            return Path(f"/proc/{self.process.pid}/root/run/docker.sock").exists() and self.shell("docker version")
+            return Path(f"/proc/{self.process.pid}/root", "run/docker.sock").exists() and self.shell("docker version")
 
         eventually(is_serving, "Podman serves")
 
@@ -117,7 +117,7 @@ class PodmanMachine(Machine):
 
     def load(self, image, name):
         """Adds an `Image` under the name that it would have on Docker Hub."""
-        image.export(f"/proc/{self.process.pid}/root/tmp/image.tar", name)
+        image.export(Path(f"/proc/{self.process.pid}/root", "tmp/image.tar"), name)
         self.shell("docker load --input /tmp/image.tar && rm /tmp/image.tar")
 
     def logs(self):
