@@ -6,7 +6,8 @@
 //! # Contract
 //! A member reports a request as finished only after an erasure that began after the member had first seen the id. That
 //! erasure covers every deletion that was committed before it began:
-//! 1. The member asks each group's leader for the index of its last entry, which is the group's *goal*.
+//! 1. The member asks each group's leader for the index of its last entry, which is the group's *goal*. While
+//!    backups are on, the meta group's goal is the last entry that they have stored.
 //! 2. It waits until its own replica has applied the goal, and the replicas of all responding members have received it.
 //! 3. It purges its logs up to the goals, and replaces the log's files.
 //! 4. It rewrites the files of its state store.
@@ -16,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::members::{Responses, ask_members};
-use bristlecone_engine::metadata::group_name;
+use bristlecone_engine::metadata::{META_GROUP, group_name};
 use bristlecone_engine::routing::errors::reason_of;
 use bristlecone_proto::admin::EraseDeletedResponse;
 use bristlecone_proto::node::{ErasureStatus, StatusReply, request, response};
@@ -144,6 +145,11 @@ impl ClusterControl {
             // The entries up to an earlier leader's last one may never be committed, so a goal can fall.
             let goal = goals.entry(group.id()).or_insert(leader.last_index);
             *goal = leader.last_index.min(*goal);
+            if group.id() == META_GROUP
+                && let Some(backed_up) = self.backed_up_meta_index()
+            {
+                *goal = backed_up.min(*goal);
+            }
 
             for (node, index) in &leader.matched {
                 if *index < *goal && statuses.contains_key(node) {
@@ -155,6 +161,13 @@ impl ClusterControl {
             .purge_through(goals)
             .await
             .map_err(|error| error.to_string())
+    }
+
+    /// Returns how far a backup has stored the meta group's log. That never reaches the log's end, because recording it
+    /// adds an entry. The entries that remain have no data of workflows.
+    fn backed_up_meta_index(&self) -> Option<u64> {
+        let view = self.router.meta();
+        view.backup.progress.as_ref()?.shipped.get(&META_GROUP).copied()
     }
 
     /// Replaces the files of the log and of the store, or returns why that has failed.
