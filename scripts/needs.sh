@@ -221,8 +221,10 @@ need_kubelet() {
     { { has nft && [ -d /usr/lib/cni ]; } || install_packages nftables containernetworking-plugins; }
 }
 
+# QEMU 9 and later cannot change the page size.
 need_arm_toolchain() {
   need_release_tools notices && need_release_gcc aarch64 && need_qemu &&
+    [[ $(qemu-aarch64 --version) = *' version '[0-8].* ]] &&
     (need_release_rust aarch64-unknown-linux-gnu) &&
     { [ -e /usr/aarch64-linux-gnu/lib/libc.so.6 ] || install_packages libc6-arm64-cross; }
 }

@@ -40,9 +40,13 @@ jobs:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
-      - name: Check that the tag is the version
+      - name: Check that the tag is the version, and that the version has frozen data and a changelog
         if: github.event_name == 'push'
-        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+        run: |
+          version=${GITHUB_REF_NAME#v}
+          grep -Fx "version = \"$version\"" Cargo.toml
+          ls "cluster-tests/upgrades/frozen/$(cut -d . -f 1,2 <<<"$version").tar.xz"
+          grep -Fx "## ${version%%-*}" CHANGELOG.md
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with:
           python-version: "3.12"
@@ -106,7 +110,10 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        include:
+          - {runner: ubuntu-24.04, skips: --no-skips --except cgroups}
+          # A preview. Some of the servers that the tests need may have no build for Arm.
+          - {runner: ubuntu-24.04-arm, skips: ""}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 120
     steps:
@@ -128,8 +135,8 @@ jobs:
           sudo install -d /opt/release
           sudo tar --extract --strip-components=1 --directory /opt/release --file target/release-files/*.tar.gz
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" BRISTLECONE_BIN=/opt/release/bristlecone \
-            scripts/test --ci --no-skips --except cgroups api_fuzz cluster faults restarts soak \
-            python go oldest_sdk typescript java security one_node safeguards service standby
+            scripts/test --ci ${{ matrix.skips }} api_fuzz cluster faults restarts soak upgrades \
+            python go oldest_sdk typescript java security one_node containers safeguards service standby
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
@@ -176,7 +183,8 @@ jobs:
           cosign sign --yes "$charts/bristlecone@$(sed -n 's/^Digest: //p' "$RUNNER_TEMP/pushed")"
       - name: Create the release
         run: |
-          gh release create "$GITHUB_REF_NAME" --verify-tag --generate-notes \
+          gh release create "$GITHUB_REF_NAME" --verify-tag \
+            --notes "See the [changelog]($GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md)." \
             --prerelease=${{ contains(github.ref_name, '-') }} bristlecone* SHA256SUMS*
 
   pypi:

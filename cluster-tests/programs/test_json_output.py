@@ -222,6 +222,8 @@ def compare(shapes):
         if os.environ.get("BRISTLECONE_REWRITE") != "1":
             unlisted = sorted(shapes.keys() - listed.keys())
             assert not unlisted, "new keys: add them to UNSTABLE, or promise to keep them with BRISTLECONE_REWRITE=1"
+            untyped = [name for name in shapes if not listed[name]]
+            assert not untyped, "these keys were only seen as null: write their types into the list by hand"
             return
 
         for name, types in shapes.items():

@@ -45,10 +45,9 @@ def problems_of(path, archives):
         return files.get(name) == content or content in files.get("copyright", b"")
 
     problems = [f"does not have {name}" for name in LICENSES if not has(name, (ROOT / name).read_bytes())]
-    if "Chart.yaml" in files or "cli.js" in files:
-        return problems
     if "bristlecone" not in files:
-        return [*problems, "has no binary"]
+        needs_no_binary = "Chart.yaml" in files or "cli.js" in files
+        return problems if needs_no_binary else [*problems, "has no binary"]
 
     binary = files["bristlecone"]
     print(hashlib.sha256(binary).hexdigest(), path.name)

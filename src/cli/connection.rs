@@ -21,7 +21,8 @@ use serde::Deserialize;
 use crate::local_node::{LocalNode, LocalTls};
 
 const ADDRESS_DEFAULT: &str = "127.0.0.1:7233";
-const HEADING: &str = "Connection";
+/// The heading of these flags in the help.
+pub(crate) const HEADING: &str = "Connection";
 
 /// The connection flags that exclude each other, in the form of [`bristlecone_node::server::settings::ALTERNATIVES`].
 pub(super) const ALTERNATIVES: &[(&[&str], &[&str])] = &[
@@ -75,13 +76,20 @@ pub(super) struct ConnectionFlags {
         long,
         env = "TEMPORAL_TLS_SERVER_CA_CERT_DATA",
         allow_hyphen_values = true,
-        hide = true
+        hide = true,
+        help_heading = HEADING
     )]
     tls_ca_data: Option<String>,
     /// PEM file with the client certificate.
     #[arg(long, env = "TEMPORAL_TLS_CLIENT_CERT_PATH", value_name = "FILE", help_heading = HEADING)]
     tls_cert_path: Option<PathBuf>,
-    #[arg(long, env = "TEMPORAL_TLS_CLIENT_CERT_DATA", allow_hyphen_values = true, hide = true)]
+    #[arg(
+        long,
+        env = "TEMPORAL_TLS_CLIENT_CERT_DATA",
+        allow_hyphen_values = true,
+        hide = true,
+        help_heading = HEADING
+    )]
     tls_cert_data: Option<String>,
     /// PEM file with the client certificate's key. Each --tls-*-path flag has a --tls-*-data variant for PEM text.
     #[arg(long, env = "TEMPORAL_TLS_CLIENT_KEY_PATH", hide_env_values = true)]
@@ -92,7 +100,8 @@ pub(super) struct ConnectionFlags {
         env = "TEMPORAL_TLS_CLIENT_KEY_DATA",
         hide_env_values = true,
         allow_hyphen_values = true,
-        hide = true
+        hide = true,
+        help_heading = HEADING
     )]
     tls_key_data: Option<String>,
     /// Name that the server's certificate must have [default: the host of the address].

@@ -122,7 +122,7 @@ enum Command {
     /// Inspect and manage a cluster.
     #[command(subcommand, after_help = help::CLUSTER)]
     Cluster(cluster::Command),
-    /// Inspect, split and move shards.
+    /// Unstable: inspect, split and move shards.
     #[command(subcommand)]
     Shard(shard::Command),
     /// Check a cluster's clocks, disks, limits, certificates, versions and settings, and write a support bundle.

@@ -18,15 +18,16 @@ use bristlecone_diagnostics::cluster_status::kinds;
 use clap::{Arg, Command, CommandFactory};
 use serde_json::Value;
 
-use super::{Cli, EXIT_FAILED, Outcome};
+use super::{Cli, EXIT_FAILED, Outcome, connection};
 
 const LIST: &str = "docs/reference/stable.txt";
 const ALERTS: &str = "scripts/deploy/monitoring/alerts.yaml";
+const CONTAINERFILE: &str = "scripts/deploy/Containerfile";
 const SEPARATOR: &str = " | ";
 /// The beginnings of the lines that this test keeps, but does not compare with the code.
 const NOT_COMPARED: [&str; 2] = ["json ", "retired "];
 
-/// The stable commands, or groups of them, whose JSON output is not stable. It describes internal mechanisms, or is the
+/// The commands, or groups of them, whose JSON output is not stable. It describes internal mechanisms, or is the
 /// report of a rare operation that a person supervises.
 const UNSTABLE_JSON: &[&str] = &[
     "archive",
@@ -141,6 +142,7 @@ fn current_names() -> Names {
     add_settings(&mut names);
     add_metrics(&mut names);
     add_problems_and_alerts(&mut names);
+    add_image(&mut names);
 
     let schema = read("scripts/deploy/helm/bristlecone/values.schema.json");
     let schema: Value = serde_json::from_str(&schema).expect("the schema is JSON");
@@ -158,6 +160,13 @@ fn add_command(names: &mut Names, command: &Command, path: &str) {
     add(names, format!("command {path}"), []);
     for arg in command.get_arguments() {
         let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+        // Many commands share these flags, so they are listed once. The help of each hidden one is in its sibling's.
+        if arg.get_help_heading() == Some(connection::HEADING) {
+            let long = arg.get_long().expect("a connection flag has a long name");
+            add(names, format!("connection-flag --{long}"), facts_of_argument(arg, &help));
+            add(names, format!("command {path}"), ["connection flags".to_owned()]);
+            continue;
+        }
         if arg.is_hide_set() || arg.get_long() == Some("help") || is_marked_unstable(&help) {
             continue;
         }
@@ -199,12 +208,17 @@ fn facts_of_argument(arg: &Arg, help: &str) -> Vec<String> {
         facts.push(format!("default {}", default.display()));
     } else if let Some((_, rest)) = help.split_once("[default: ")
         && let Some((default, _)) = rest.split_once(']')
-        && !default.contains(' ')
+        && !is_description(default)
     {
-        // A node's settings have their defaults only in the help. One of several words is a description, not a value.
+        // A node's settings have their defaults only in the help. The tests of `Settings` check the real values.
         facts.push(format!("default {default}"));
     }
     facts
+}
+
+/// Returns whether a default in a flag's help is prose, which may be reworded, instead of a value.
+fn is_description(default: &str) -> bool {
+    default.contains(' ') || default.starts_with("--") || matches!(default, "disabled" | "nothing")
 }
 
 fn add_exit_codes(names: &mut Names) {
@@ -261,11 +275,26 @@ fn add_problems_and_alerts(names: &mut Names) {
     }
 }
 
+/// Adds what a Compose file or a pod relies on: the image's user, ports, volume and command.
+fn add_image(names: &mut Names) {
+    for line in read(CONTAINERFILE).lines() {
+        if let Some((instruction @ ("USER" | "EXPOSE" | "VOLUME" | "ENTRYPOINT"), rest)) = line.split_once(' ') {
+            add(names, format!("image {instruction}"), rest.split(' ').map(str::to_owned));
+        }
+    }
+}
+
 /// Adds the value at `path` and those below it. `default` is null if it has none. `whole` is the chart's whole schema.
 fn add_chart_value(names: &mut Names, path: &str, schema: &Value, default: &Value, whole: &Value) {
     if let Some(reference) = schema["$ref"].as_str() {
         let definition = whole.pointer(reference.trim_start_matches('#')).expect("it is defined");
         return add_chart_value(names, path, definition, default, whole);
+    }
+
+    for combination in ["allOf", "anyOf"] {
+        for part in schema[combination].as_array().into_iter().flatten() {
+            add_chart_value(names, path, part, default, whole);
+        }
     }
 
     let types = match &schema["type"] {
@@ -275,8 +304,8 @@ fn add_chart_value(names: &mut Names, path: &str, schema: &Value, default: &Valu
     let mut facts: Vec<String> = types.iter().filter_map(Value::as_str).map(str::to_owned).collect();
     let accepted = schema["enum"].as_array().into_iter().flatten();
     facts.extend(accepted.map(|value| format!("accepts {value}")));
-    // The tag of an image changes with releases.
-    if (default.is_boolean() || default.is_number() || default.is_string()) && !path.ends_with(".tag") {
+    // The defaults of an object with known keys are listed with those keys. The tag of an image changes with releases.
+    if !default.is_null() && schema["properties"].is_null() && !path.ends_with(".tag") {
         facts.push(format!("default {default}"));
     }
     add(names, format!("chart {path}"), facts);

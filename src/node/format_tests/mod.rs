@@ -11,14 +11,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use bristlecone_proto::{FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN};
+use bristlecone_proto::FEATURE_LEVEL_MAX;
 
-/// The highest feature level of any published release, or 0 before the first. Raise it with each release.
-const LEVEL_RELEASED: u32 = 0;
-const _: () = assert!(
-    LEVEL_RELEASED != 0 || FEATURE_LEVEL_MIN == FEATURE_LEVEL_MAX,
-    "add no feature level before the first published release"
-);
+/// The highest feature level of any release or release candidate. Raise it with each one.
+const LEVEL_RELEASED: u32 = 5;
 /// The item that stands for all messages of Temporal's API. Unlike the others, it may change with a new level.
 const API_DIGEST: &str = "digest of temporal.api";
 const HEADER: &str = "\

@@ -323,6 +323,45 @@ mod tests {
         assert_eq!((config.issuers.len(), config.certificates.len()), (2, 2));
     }
 
+    /// `docs/reference/stability.md` promises these keys, so add to this file, but never remove from it.
+    #[test]
+    fn every_stable_key_is_accepted() {
+        let text = "
+            api-keys = { max-staleness = '1m' }
+            console = { session-lifetime = '1h' }
+
+            [[certificate]]
+            subject = 'CN=a'
+            common-name = 'a'
+            dns-name = 'a'
+            uri = 'spiffe://a'
+            permissions = ['default:read']
+
+            [[jwt]]
+            issuer = 'https://a'
+            audience = ['a', 'b']
+            jwks-uris = ['https://a/keys']
+            algorithms = ['RS256']
+            permissions-claim = 'roles'
+            permissions-regex = 'a'
+            max-permissions = ['default:read']
+            max-token-lifetime = '1h'
+            refresh-interval = '1h'
+            clock-leeway = '1m'
+            ca-file = 'ca.crt'
+            allow-http = false
+
+            [jwt.console]
+            client-id = 'a'
+            client-secret-file = 'secret'
+            redirect-uri = 'https://a/back'
+            scopes = ['openid']
+            token = 'access'
+            parameters = { audience = 'a' }
+        ";
+        toml::from_str::<File>(text).expect("all keys are known");
+    }
+
     #[test]
     fn errors_name_the_line_and_the_remedy() {
         let jwt = |rest: &str| format!("{JWT}{rest}");

@@ -65,10 +65,23 @@ fn only_its_flag_enables_the_test_level() {
     );
 }
 
+/// These defaults are promised by `docs/reference/stability.md`, so none of the expected values may change.
 #[test]
-fn applies_defaults_for_a_new_cluster() {
-    let config = config("--data-dir /d --bootstrap").expect("valid flags");
+fn applies_the_stable_defaults() {
+    let tracing = config("--data-dir /d --otlp-endpoint http://collector:4317").expect("valid flags");
+    let tracing = tracing.tracing.expect("tracing is on");
+    assert_eq!(tracing.protocol, Protocol::Grpc);
+    assert_eq!(tracing.spans_per_second, 2000);
+
+    let secured = config("--data-dir /d --secrets-dir /s").expect("valid flags");
+    let tls = secured.tls.expect("TLS is on");
+    assert_eq!(tls.min_version, TlsVersion::V1_3);
+    assert_eq!(tls.client_auth, ClientAuth::Optional);
+    assert_eq!(crate::PeerCertificates::NAME_DEFAULT, "bristlecone-peer");
+
+    let config = config("--data-dir /srv/data --bootstrap").expect("valid flags");
     assert_eq!(config.listen.to_string(), "127.0.0.1:7233");
+    assert_eq!(config.http_listen.expect("HTTP is on").to_string(), "127.0.0.1:7243");
     assert_eq!(config.internal_listen.to_string(), "127.0.0.1:7234");
     assert_eq!(
         config.role,
@@ -78,6 +91,11 @@ fn applies_defaults_for_a_new_cluster() {
         }
     );
     assert_eq!(config.metrics_listen, None);
+    assert!(config.console.is_none() && config.tracing.is_none() && config.backup_to.is_none());
+    assert!(!config.insecure && !config.metrics_insecure);
+    assert_eq!(config.replace_after, Some(Duration::from_secs(30)));
+    let archive = config.archival.default_uri.expect("a default location");
+    assert_eq!(archive.to_string(), "file:///srv/bristlecone-archive");
     assert!(config.memory.limit as u64 <= bristlecone_base::platform::machine_memory_bytes().max(4 << 30));
 }
 
