@@ -100,6 +100,7 @@ def test_podman_runs_one_node_through_a_restore_to_three(podman):
     podman.type(load_image)
     podman.write("compose.yaml", sides_of(compose_diff("Replace auto-setup"))[1])
     podman.type(start)
+    wait_until_ready(podman)
     with Load(ADDRESS) as insecure_load:
         podman.shell(f"{IN_CONTAINER} cluster health")
     assert asyncio.run(retention_in_days()) == 30
@@ -158,6 +159,7 @@ def test_podman_keeps_a_running_workflow_of_temporal(podman, tmp_path):
     podman.shell("rm compose.override.yaml")
     edit_compose_file(podman, "Replace auto-setup")
     podman.type(start)
+    wait_until_ready(podman)
 
     assert len(podman.shell("docker ps --all --quiet").split()) == 1
     with Load(ADDRESS, completed=[*load.completed, "running"]):
@@ -304,6 +306,10 @@ def wait_for_backup(machine, bristlecone):
         return time and datetime.fromisoformat(time) > now
 
     eventually(is_backed_up, "the backup is current", interval=2)
+
+
+def wait_until_ready(podman):
+    eventually(lambda: podman.shell(f"{IN_CONTAINER} ready && echo ready"), "the container is ready")
 
 
 def wait_until_held(machine, bristlecone):

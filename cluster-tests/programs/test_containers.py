@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import subprocess
 import urllib.request
 
 import grpc
@@ -10,10 +11,12 @@ from temporalio.api.enums.v1 import IndexedValueType
 from temporalio.api.operatorservice.v1 import AddSearchAttributesRequest, ListSearchAttributesResponse
 from temporalio.api.workflowservice import v1 as api
 
-from harness import PROGRAM, TIMEOUT, Process, free_port, inherited_variables, unique
+from harness import PROGRAM, TIMEOUT, Process, eventually, free_port, inherited_variables, unique
 
 ADMIN_SERVICE = "/temporal.server.api.adminservice.v1.AdminService"
 DAY = 86_400
+# From the file that Temporal's Compose examples mount.
+NEEDLESS_KEY = "system.forceSearchAttributesCacheRefreshOnRead: [{value: true}]\n"
 TEXT = IndexedValueType.INDEXED_VALUE_TYPE_TEXT
 
 
@@ -58,7 +61,7 @@ def tctl_add(channel, namespace, attributes):
 def test_the_variables_of_auto_setup_create_the_namespace_once(tmp_path):
     ports = free_port(), free_port()
     (tmp_path / "empty.yaml").touch()
-    (tmp_path / "unknown.yaml").write_text("history.noSuchKey: [{value: 1}]\n")
+    (tmp_path / "unknown.yaml").write_text("history.noSuchKey: [{value: 1}]\n" + NEEDLESS_KEY)
     variables = {"DEFAULT_NAMESPACE": "shop", "DEFAULT_NAMESPACE_RETENTION": "30d", "POSTGRES_PWD": unique("pwd")}
     own_attributes = {"Customer": TEXT, "Post": TEXT, "Title": TEXT}
 
@@ -67,6 +70,7 @@ def test_the_variables_of_auto_setup_create_the_namespace_once(tmp_path):
         assert retentions(channel) == {"shop": 30}
         samples = tctl_get(channel, "shop")
         assert len(samples) == 7 and "CustomKeywordField" in samples
+        assert 'namespace="shop" retention="30d"' in node.output()
         assert "POSTGRES_PWD" in node.output() and variables["POSTGRES_PWD"] not in node.output()
 
         tctl_add(channel, "shop", own_attributes)
@@ -81,6 +85,13 @@ def test_the_variables_of_auto_setup_create_the_namespace_once(tmp_path):
         assert retentions(channel) == {"shop": 90}
         assert tctl_get(channel, "shop") == samples | own_attributes
         assert "history.noSuchKey" in node.output()
+
+        def health():
+            command = [PROGRAM, "cluster", "health", f"--address=127.0.0.1:{ports[0]}"]
+            return subprocess.run(command, env=inherited_variables(), capture_output=True, text=True).stdout
+
+        eventually(lambda: "history.noSuchKey" in health(), "a warning about the unknown key")
+        assert "forceSearchAttributes" not in health()
 
 
 def test_the_command_of_testcontainers_needs_only_one_variable(tmp_path):

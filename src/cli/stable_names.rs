@@ -163,7 +163,11 @@ fn add_command(names: &mut Names, command: &Command, path: &str) {
         // Many commands share these flags, so they are listed once. The help of each hidden one is in its sibling's.
         if arg.get_help_heading() == Some(connection::HEADING) {
             let long = arg.get_long().expect("a connection flag has a long name");
-            add(names, format!("connection-flag --{long}"), facts_of_argument(arg, &help));
+            add(
+                names,
+                format!("connection-flag --{long}"),
+                facts_of_argument(arg, &help),
+            );
             add(names, format!("command {path}"), ["connection flags".to_owned()]);
             continue;
         }
@@ -279,7 +283,11 @@ fn add_problems_and_alerts(names: &mut Names) {
 fn add_image(names: &mut Names) {
     for line in read(CONTAINERFILE).lines() {
         if let Some((instruction @ ("USER" | "EXPOSE" | "VOLUME" | "ENTRYPOINT"), rest)) = line.split_once(' ') {
-            add(names, format!("image {instruction}"), rest.split(' ').map(str::to_owned));
+            add(
+                names,
+                format!("image {instruction}"),
+                rest.split(' ').map(str::to_owned),
+            );
         }
     }
 }

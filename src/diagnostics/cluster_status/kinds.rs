@@ -453,7 +453,8 @@ kinds! {
     BACKUP_NOT_SCHEDULED: "backup-not-scheduled", Warning, Healthy, None,
         "The cluster has no backup schedule, so a disaster or a mistake loses everything since the last manual \
          backup. Replication does not protect against either.",
-        "Run `bristlecone backup schedule --to URI --continuous --keep 7d`. See docs/operate/backup.md.";
+        "Give every node the setting --backup-to (BRISTLECONE_BACKUP_TO), or run `bristlecone backup schedule --to URI \
+         --continuous --keep 7d`. See docs/operate/backup.md.";
 
     ARCHIVE_NOT_DURABLE: "archive-not-durable", Warning, Healthy, None,
         "A namespace archives to a directory that will be lost sooner than the data, for example in memory or on an \

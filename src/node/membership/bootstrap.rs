@@ -11,10 +11,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use bristlecone_engine::metadata::{META_GROUP, Meta};
+use bristlecone_engine::metadata::{META_GROUP, Meta, SYSTEM_NAMESPACE};
+use bristlecone_machine::retention::format_period;
 use bristlecone_proto::Required;
 use bristlecone_proto::node::{BootstrapSettings, JoinReply, meta_call};
 use bristlecone_proto::record::{Authority, Candidate, Cluster, Founding, Member, NodeIdentity, Restore, RestoredData};
+use bristlecone_proto::time::SECOND;
 use bristlecone_raft::Groups;
 use bristlecone_runtime::planted;
 use bristlecone_runtime::retry::RetryPolicy;
@@ -185,12 +187,28 @@ fn bootstrap(
         members = members.len(),
         "creating a cluster"
     );
+    log_namespaces(&founding);
     Ok(Startup {
         identity: new_identity(cluster, me, Some(founding)),
         is_new: true,
         members,
         authority: None,
     })
+}
+
+/// Logs the retention of a new cluster's namespaces. A script that creates one only if it is missing would not set it.
+fn log_namespaces(founding: &Founding) {
+    for namespace in &founding.namespaces {
+        if namespace.name != SYSTEM_NAMESPACE
+            && let Some(retention) = namespace.retention
+        {
+            tracing::info!(
+                namespace = namespace.name,
+                retention = format_period(retention.seconds.saturating_mul(SECOND)),
+                "creating a namespace; `bristlecone retention set` changes how long it keeps closed workflows"
+            );
+        }
+    }
 }
 
 /// Builds this node's identity from the response in which a member accepted it.

@@ -58,13 +58,12 @@ impl StartSettings {
             found.errors.extend(errors.map(|problem| one_line(&problem.message)));
         }
         if let Some(path) = &settings.dynamic_config {
-            let mut problems = config::check_file(path);
-            problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
-            for problem in problems {
-                let list = if problem.severity == Severity::Error {
-                    &mut found.errors
-                } else {
-                    &mut found.ignored
+            for problem in config::check_file(path) {
+                let list = match problem.severity {
+                    Severity::Error => &mut found.errors,
+                    Severity::Warning => &mut found.ignored,
+                    // Temporal's own example files cause notes, and a note is no mistake. It is only logged.
+                    Severity::Note => continue,
                 };
                 list.push(one_line(&format!("{}: {problem}", path.display())));
             }
