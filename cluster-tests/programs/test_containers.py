@@ -41,7 +41,8 @@ def retentions(channel):
 
 
 def text_field(number, text):
-    return bytes([number << 3 | 2, len(text)]) + text.encode()
+    """Encodes a field as protobuf does, which leaves an empty one out."""
+    return bytes([number << 3 | 2, len(text)]) + text.encode() if text else b""
 
 
 def tctl_get(channel, namespace, index=b""):
@@ -92,6 +93,15 @@ def test_the_variables_of_auto_setup_create_the_namespace_once(tmp_path):
 
         eventually(lambda: "history.noSuchKey" in health(), "a warning about the unknown key")
         assert "forceSearchAttributes" not in health()
+
+
+def test_an_old_tctl_uses_the_default_namespace_and_a_misspelled_variable_is_named(tmp_path):
+    variables = {"BRISTLECONE_BACKUPS_TO": "/backups", "BRISTLECONE_SERVICE_HOST": "10.0.0.1"}
+    with container(tmp_path, (free_port(), free_port()), "node.log", **variables) as (node, channel):
+        tctl_add(channel, "", {"Customer": TEXT})
+        assert "Customer" in tctl_get(channel, "default")
+        assert tctl_get(channel, "") == tctl_get(channel, "default")
+        assert "BRISTLECONE_BACKUPS_TO" in node.output() and "BRISTLECONE_SERVICE_HOST" not in node.output()
 
 
 def test_the_command_of_testcontainers_needs_only_one_variable(tmp_path):

@@ -114,7 +114,14 @@ async def test_one_node_is_secured_restored_and_grown(tmp_path):
         late = Container(hasty.directory, invitation)
         assert "already belongs to one without TLS" in late.cli("start", "--container", succeeds=False)
 
+        # This container first starts without the invitation, finds the backups, and waits with secrets of its own.
+        waiting = Container(tmp_path / "third", {"BRISTLECONE_BACKUP_TO": str(tmp_path / "backups")})
+        del waiting.own["BRISTLECONE_SECRETS_DIR"]
+        with waiting.start():
+            await until(lambda: "cluster invite" in waiting.process.output(), "the node says how to join")
+
         others = [Container(tmp_path / name, invitation) for name in ["second", "third"]]
+        others[1].own["BRISTLECONE_SECRETS_DIR"] = str(waiting.directory / "data/secrets")
         for node in others:
             processes.enter_context(node.start())
         await until(lambda: "survives: any one node" in first.cli("cluster", "health"), "the cluster is redundant")

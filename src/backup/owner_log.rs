@@ -69,7 +69,7 @@ pub enum Contents {
     OwnerLog,
     /// Restore points.
     Backups {
-        /// The last owner that has a point. If the log does not tell, the cluster with the newest point.
+        /// The cluster with the newest point.
         cluster_id: String,
         /// The time of that cluster's newest point.
         newest: UnixNanos,
@@ -177,16 +177,7 @@ impl OwnerLog {
                 }
             }
 
-            let mut owner: Option<String> = None;
-            if points.len() > 1
-                && let Ok(Some(owners)) = self.owners_at(uri).await
-            {
-                owner = owners.backed_up;
-            }
-            let chosen = points
-                .into_iter()
-                .max_by_key(|(cluster_id, time)| (owner.as_ref() == Some(cluster_id), *time));
-            if let Some((cluster_id, newest)) = chosen {
+            if let Some((cluster_id, newest)) = points.into_iter().max_by_key(|(_, time)| *time) {
                 return Ok(Contents::Backups { cluster_id, newest });
             }
             if self.exists_at(uri).await? {
@@ -227,6 +218,25 @@ impl OwnerLog {
                 self.last_backed_up(&root, &numbers).await?
             };
             Ok(Some(Owners { current, backed_up }))
+        })
+    }
+
+    /// Returns whether `uri` has a log whose latest entries are all readable, and never name this cluster.
+    ///
+    /// # Errors
+    /// [`Error::Store`].
+    pub fn omits_at<'a>(&'a self, uri: &'a str, cluster_id: &'a str) -> BoxFuture<'a, Result<bool, Error>> {
+        Box::pin(async move {
+            let root = self.open(uri)?;
+            let numbers = numbers(&root).await?;
+            for number in numbers.iter().rev().take(SEARCHED_ENTRIES_MAX) {
+                match self.read(&root, *number).await {
+                    Ok(entry) if entry.cluster_id != cluster_id => {}
+                    Err(error @ Error::Store(_)) => return Err(error),
+                    Ok(_) | Err(_) => return Ok(false),
+                }
+            }
+            Ok(!numbers.is_empty())
         })
     }
 
@@ -442,9 +452,10 @@ impl OwnerLog {
 
         let is_owner = known.owner_id == cluster_id && !ownership::is_unrecorded(known);
         if is_owner && known.number == first && numbers.contains(&first) {
-            let stored = self.read(root, first).await;
-            match stored.and_then(|stored| check_family(known, &stored).map(|()| stored)) {
+            match self.read(root, first).await {
                 Ok(stored) => {
+                    // The place can have changed under the same URI, as when a share is mounted late.
+                    check_family(known, &stored)?;
                     if let Some(corrected) = ownership::corrected(known, &stored) {
                         *known = corrected;
                     }

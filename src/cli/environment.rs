@@ -5,6 +5,7 @@
 //! `BRISTLECONE_METRICS_PORT=tcp://10.0.0.1:9090` in every pod of its namespace. Any other invalid value is an error
 //! that names the variable. A variable is also ignored if a conflicting flag [overrides](super::overrides) it.
 
+use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::num::NonZero;
 
@@ -54,6 +55,26 @@ pub(super) fn log_service_links<A: clap::Args>() {
     {
         if std::env::var_os(name).is_some_and(|value| is_service_link(name, &value)) {
             tracing::info!(variable = %name.display(), "ignoring a Kubernetes service link in the environment");
+        }
+    }
+}
+
+/// Warns of each `BRISTLECONE_*` variable that no command reads, because it is probably misspelled.
+pub(super) fn log_unknown_variables<P: Parser>() {
+    let mut known = BTreeSet::new();
+    let mut commands = vec![P::command()];
+    while let Some(command) = commands.pop() {
+        known.extend(command.get_arguments().filter_map(Arg::get_env).map(OsStr::to_owned));
+        commands.extend(command.get_subcommands().cloned());
+    }
+
+    for (name, content) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        // Kubernetes sets these too, for a service whose name begins with `bristlecone`.
+        let is_from_kubernetes =
+            text.contains("_SERVICE_") || text.contains("_PORT_") || is_service_link(&name, &content);
+        if text.starts_with("BRISTLECONE_") && !known.contains(&name) && !is_from_kubernetes {
+            tracing::warn!(variable = %text, "this variable is no setting; check its spelling in docs/reference/cli.md");
         }
     }
 }

@@ -31,7 +31,14 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
         return Ok(Outcome::Done);
     }
 
-    // A node that is still starting or waiting gives its reason to any caller.
+    // A node that is still starting or waiting gives its reason to any caller. One that has started would audit a
+    // denied call at every probe, so use the node's key where its certificate can be verified.
+    let channel = match args.connection.resolve(&[]) {
+        Ok(local) if local.addresses == [address.as_str()] && local.connector.tls.is_some() => {
+            local.connector.channel(&address, Some(TIMEOUT))?
+        }
+        Ok(_) | Err(_) => channel,
+    };
     let status = AdminServiceClient::new(channel)
         .cluster_status(ClusterStatusRequest::default())
         .await;

@@ -42,6 +42,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     let settings = args.settings()?;
     logging::init(settings.log_level(), settings.log_format())?;
     environment::log_service_links::<Args>();
+    environment::log_unknown_variables::<super::Cli>();
     settings.log_container_variables();
     let source = StartSettings::new(args.given(), args.config, &settings, validate);
     let config = NodeConfig {
@@ -68,7 +69,8 @@ fn write_local_files(settings: &Settings, config: &NodeConfig) -> anyhow::Result
     let _lock = Env::lock(config)?;
     if let Some(plan) = settings.secrets_plan() {
         // Every member of the inviting cluster has a keyring. A package that was started too early has none.
-        let is_plaintext_member = data_dir.join("identity").exists() && !data_dir.join(KEYRING_FILE).exists();
+        let is_member = data_dir.join("identity").exists();
+        let is_plaintext_member = is_member && !data_dir.join(KEYRING_FILE).exists();
         ensure!(
             plan.shared.is_none() || !is_plaintext_member,
             "--shared-secrets invites this node to a cluster, but {} already belongs to one without TLS between \
@@ -76,7 +78,16 @@ fn write_local_files(settings: &Settings, config: &NodeConfig) -> anyhow::Result
              --shared-secrets, and give all its nodes copies of one secrets directory",
             data_dir.display()
         );
-        secrets_dir::prepare(&plan, &local_node::hosts(settings, config))?;
+        // A container that has lost its volume creates secrets before it finds out that it must join instead.
+        if !is_member && plan.dir.parent() == Some(data_dir) {
+            secrets_dir::set_aside_if_foreign(&plan)?;
+        }
+
+        let hosts = local_node::hosts(settings, config);
+        secrets_dir::prepare(&plan, &hosts)?;
+        if let Some(certificate) = plan.certificate {
+            secrets_dir::keep_renewing(plan.dir, certificate, hosts)?;
+        }
     }
     if let Err(error) = LocalNode::new(settings, config).and_then(|node| node.save(data_dir)) {
         tracing::warn!("commands on this machine will need flags to find this node: {error:#}");

@@ -420,7 +420,7 @@ fn if_exists<T>(outcome: io::Result<T>) -> io::Result<Option<T>> {
 fn explain(root: &Path, error: &io::Error) -> Error {
     match Errno::from_io_error(error) {
         _ if error.kind() == ErrorKind::NotFound => no_such_object(),
-        Some(Errno::ACCESS | Errno::PERM | Errno::ROFS) => Error::Denied(permissions::explain(root, error)),
+        Some(Errno::ACCESS | Errno::PERM | Errno::ROFS) => Error::Denied(permissions::explain_directory(root, error)),
         Some(Errno::NOTDIR | Errno::ISDIR | Errno::LOOP | Errno::NAMETOOLONG | Errno::XDEV) => Error::Invalid(format!(
             "{error}; the URI must name a directory, with no symbolic links or mount points below it"
         )),

@@ -46,6 +46,21 @@ pub fn explain(path: &Path, error: &io::Error) -> String {
     }
 }
 
+/// Like [`explain`], for a directory that the caller creates if it is missing. The remedy for a missing one leaves the
+/// directory around it alone, which may have the files of other programs.
+pub fn explain_directory(dir: &Path, error: &io::Error) -> String {
+    let is_missing = matches!(dir.try_exists(), Ok(false));
+    if !is_missing || error.kind() != ErrorKind::PermissionDenied || error.raw_os_error().is_none() {
+        return explain(dir, error);
+    }
+    let uid = geteuid().as_raw();
+    format!(
+        "{error}; this process runs as {}, who may not create that directory. As root, run `install -d -o {uid} {}`",
+        describe_user(uid),
+        std::path::absolute(dir).as_deref().unwrap_or(dir).display()
+    )
+}
+
 /// Returns an error of the same kind, with the text of [`explain`].
 pub fn explained(path: &Path, error: io::Error) -> io::Error {
     match error.kind() {
@@ -240,6 +255,15 @@ mod tests {
         for text in [missing, denied("/etc/no-such.key"), denied("/var/log/no-such.log")] {
             assert!(text.contains("`install -d -o ") && !text.contains("chown"), "{text}");
         }
+    }
+
+    #[test]
+    fn a_missing_directory_is_created_instead_of_taking_over_its_parent() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = parent.path().join("backups");
+        let text = explain_directory(&dir, &Errno::ACCESS.into());
+        assert!(text.ends_with(&format!(" {}`", dir.display())), "{text}");
+        assert!(text.contains("`install -d -o ") && !text.contains("chown"), "{text}");
     }
 
     #[test]

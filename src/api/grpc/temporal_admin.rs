@@ -124,18 +124,28 @@ impl Alias {
         let translated = match self {
             Self::GetSearchAttributes => {
                 let TemporalGetSearchAttributesRequest { namespace } = decode_all(request)?;
+                let namespace = namespace_or_default(namespace);
                 ListSearchAttributesRequest { namespace }.encode_to_vec()
             }
             Self::AddSearchAttributes => {
                 let request: TemporalAddSearchAttributesRequest = decode_all(request)?;
                 let translated = AddSearchAttributesRequest {
                     search_attributes: request.search_attributes,
-                    namespace: request.namespace,
+                    namespace: namespace_or_default(request.namespace),
                 };
                 translated.encode_to_vec()
             }
         };
         Ok(translated.into())
+    }
+}
+
+/// Older versions of tctl send no namespace, because attributes in Elasticsearch belong to the whole cluster.
+fn namespace_or_default(namespace: String) -> String {
+    if namespace.is_empty() {
+        "default".to_string()
+    } else {
+        namespace
     }
 }
 

@@ -170,7 +170,8 @@ impl BackupAgent {
             {
                 notes.push(format!(
                     "new writes have no backup until the first base is stored in {uri}; keep the backups in {} until \
-                     `bristlecone backup status` has no warning",
+                     `bristlecone backup status` has no warning. If that location is gone, run `bristlecone backup \
+                     schedule --without-bucket`",
                     former.uri
                 ));
             }

@@ -109,6 +109,21 @@ async fn an_owner_stops_if_its_newest_entry_is_replaced() {
 }
 
 #[tokio::test]
+async fn an_owner_notices_that_its_place_now_has_an_unrelated_log() {
+    let mut known = begin(&log(&Stores::model(ModelBlobs::new()), None)).await;
+    let mounted = log(&Stores::model(ModelBlobs::new()), None);
+    let other = initial("b", HERE, "");
+    mounted.append(&other, run_entry(&other, "b", 0), "b").await.unwrap();
+
+    let error = mounted.catch_up(&mut known, "a").await.unwrap_err();
+    assert!(error.to_string().contains("unrelated cluster b"), "{error}");
+    assert!(hold(&known, "a").is_none());
+    assert!(mounted.omits_at(HERE, "a").await.unwrap());
+    assert!(!mounted.omits_at(HERE, "b").await.unwrap());
+    assert!(!mounted.omits_at(THERE, "a").await.unwrap());
+}
+
+#[tokio::test]
 async fn a_log_is_abandoned_until_its_owner_returns() {
     let log = log(&Stores::model(ModelBlobs::new()), None);
     let mut known = begin(&log).await;

@@ -1,5 +1,6 @@
 //! The flags and the progress bar of the commands that read backups without a cluster.
 
+use std::cmp::Reverse;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -132,6 +133,7 @@ impl Source {
                 if let Some(id) = point_id {
                     return self.holder_of(several, id).await;
                 }
+                self.check_log_names_newest(several).await?;
                 if let Some(time) = at
                     && let Some(owner) = self.owner_at_time(several, time).await?
                 {
@@ -173,6 +175,28 @@ impl Source {
             "{} has no restore point with the id {id:?}; `bristlecone backup list` shows the ids",
             self.from
         )
+    }
+
+    /// Fails if the owner log does not know the cluster with the newest restore point. Choosing by that log would
+    /// silently skip this cluster's workflows.
+    async fn check_log_names_newest(&self, repositories: &[Repository]) -> anyhow::Result<()> {
+        let choices = choices(repositories).await?;
+        let Some(newest) = choices
+            .iter()
+            .find(|choice| !choice.is_clone && choice.newest.is_some())
+        else {
+            return Ok(());
+        };
+        if self.owner_log()?.omits_at(&self.from.to_string(), newest.id).await? {
+            bail!(
+                "{} has backups of several clusters, and the newest are from cluster {}, which has not taken over from \
+                 the others; choose one with --cluster-id:{}",
+                self.from,
+                newest.id,
+                describe_choices(repositories).await?
+            );
+        }
+        Ok(())
     }
 
     /// Returns the backups of the cluster that owned the workflows at `time`, if the owner log tells.
@@ -292,9 +316,17 @@ pub(crate) async fn point_or_newest(repository: &Repository, id: Option<&str>) -
     }
 }
 
-/// Returns a line for each cluster, starting with the cluster that has the newest restore point. Clones for testing
-/// come last.
-async fn describe_choices(repositories: &[Repository]) -> Result<String, Error> {
+/// A cluster that has backups in a location.
+struct Choice<'a> {
+    id: &'a str,
+    /// The time of its newest restore point.
+    newest: Option<UnixNanos>,
+    is_clone: bool,
+    origin: String,
+}
+
+/// Returns the clusters, starting with the one that has the newest restore point. Clones for testing come last.
+async fn choices(repositories: &[Repository]) -> Result<Vec<Choice<'_>>, Error> {
     let mut choices = Vec::new();
     for repository in repositories {
         let newest = match repository.find_point(&PointSelector::Latest).await {
@@ -303,19 +335,22 @@ async fn describe_choices(repositories: &[Repository]) -> Result<String, Error> 
             Err(error) => return Err(error),
         };
         let cluster = description(repository, newest.as_ref()).await;
-        let origin = describe_origin(cluster.as_ref());
-        let is_clone = cluster.is_some_and(|cluster| cluster.is_clone);
-        choices.push((
-            !is_clone,
-            newest.map(|point| point.time),
-            repository.cluster_id(),
-            origin,
-        ));
+        choices.push(Choice {
+            id: repository.cluster_id(),
+            newest: newest.map(|point| point.time),
+            origin: describe_origin(cluster.as_ref()),
+            is_clone: cluster.is_some_and(|cluster| cluster.is_clone),
+        });
     }
-    choices.sort_unstable();
-    let lines = choices.into_iter().rev().map(|(_, newest, id, origin)| match newest {
+    choices.sort_unstable_by_key(|choice| (choice.is_clone, Reverse((choice.newest, choice.id))));
+    Ok(choices)
+}
+
+/// Returns a line for each of the [`choices`].
+async fn describe_choices(repositories: &[Repository]) -> Result<String, Error> {
+    let line = |Choice { id, newest, origin, .. }: Choice<'_>| match newest {
         Some(time) => format!("\n  {id}  newest point: {}  {origin}", format_time(time)),
         None => format!("\n  {id}  no restore point"),
-    });
-    Ok(lines.collect())
+    };
+    Ok(choices(repositories).await?.into_iter().map(line).collect())
 }

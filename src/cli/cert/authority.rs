@@ -76,7 +76,8 @@ impl Authority {
         ensure!(is_ca, "{cert_name} is not a CA certificate");
         ensure!(
             not_after > unix_now(),
-            "the CA in {cert_name} expired at {}; create a new one with `cert init` in another directory",
+            "the CA in {cert_name} expired at {}; create a new one with `cert init` in another directory. A node with \
+             --secrets-dir creates one if you delete this file and its key. Then give all clients the new CA",
             format_time(not_after)
         );
         let key = KeyPair::try_from(&key).with_context(|| {

@@ -3,17 +3,21 @@
 //! # Contract
 //! The CA, the admin key and the join token are created once, and are never replaced. Nodes may share the directory
 //! and start at the same time. A complete directory may be read-only. The node's own certificate is issued again at
-//! every start, so it follows changes of the node's names.
+//! every start, so it follows changes of the node's names, and also long before it expires.
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bristlecone_base::config_file::read_file;
+use bristlecone_base::tls::reload::Files;
+use bristlecone_base::tls::{CertificateInfo, unix_now};
 use bristlecone_node::server::secrets_dir::{ADMIN_KEY_FILE, JOIN_TOKEN_FILE, SecretsPlan};
 use bristlecone_storage::vfs::{RealVfs, Vfs};
 
@@ -29,6 +33,10 @@ const CA_KEY_FILE: &str = "ca.key";
 const SHARED_FILES: [&str; 4] = [CA_KEY_FILE, CA_FILE, ADMIN_KEY_FILE, JOIN_TOKEN_FILE];
 /// Apple's systems reject a server certificate that lasts for more than 825 days.
 const CERTIFICATE_TTL_SECONDS: u64 = 820 * 86_400;
+/// A running node renews its certificate at this age.
+const RENEWAL_AGE_SECONDS: i64 = CERTIFICATE_TTL_SECONDS as i64 / 3;
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const RENEWAL_RETRY_PAUSE: Duration = Duration::from_secs(3_600);
 
 /// The contents of [`SHARED_FILES`], by name.
 type Secrets = BTreeMap<String, String>;
@@ -42,7 +50,12 @@ pub(crate) fn prepare(plan: &SecretsPlan, hosts: &[String]) -> anyhow::Result<()
     let shared = plan.shared.as_deref().map(unpack).transpose()?;
     let created = create_missing(dir, shared.as_ref())?;
     if let Some(certificate) = &plan.certificate {
-        issue(dir, certificate, hosts)?;
+        let issued = issue(dir, hosts)?;
+        match replace_generated(certificate, &issued) {
+            // A node must be able to restart on a full disk.
+            Err(error) if certificate.exists() => tracing::warn!("keeping the old certificate: {error:#}"),
+            written => written?,
+        }
     }
 
     if !created.is_empty() && shared.is_none() {
@@ -62,6 +75,49 @@ pub(crate) fn prepare(plan: &SecretsPlan, hosts: &[String]) -> anyhow::Result<()
     tracing::info!(
         admin_key = %dir.join(ADMIN_KEY_FILE).display(),
         "clients need an API key: use the admin key, or `bristlecone auth key create`"
+    );
+    Ok(())
+}
+
+/// Starts a thread that renews the node's certificate until the process ends. The node reloads the file by itself.
+///
+/// # Errors
+/// The thread cannot be created.
+pub(crate) fn keep_renewing(dir: PathBuf, certificate: PathBuf, hosts: Vec<String>) -> anyhow::Result<()> {
+    let renew = move || {
+        loop {
+            thread::sleep(RENEWAL_CHECK_INTERVAL);
+            if let Err(error) = renew_if_due(&dir, &certificate, &hosts, unix_now()) {
+                tracing::warn!("cannot renew the node's certificate; will retry: {error:#}");
+                thread::sleep(RENEWAL_RETRY_PAUSE);
+            }
+        }
+    };
+    let spawned = thread::Builder::new().name("cert-renewal".into()).spawn(renew);
+    spawned.map(drop).context("cannot start the renewal of the certificate")
+}
+
+/// Renames the secrets directory if it has another CA than `--shared-secrets`, so that [`prepare`] can store those.
+///
+/// # Errors
+/// `--shared-secrets` is invalid, or the directory cannot be renamed.
+pub(crate) fn set_aside_if_foreign(plan: &SecretsPlan) -> anyhow::Result<()> {
+    let Some(shared) = plan.shared.as_deref().map(unpack).transpose()? else {
+        return Ok(());
+    };
+    let Ok(ca) = read(&plan.dir.join(CA_FILE)) else {
+        return Ok(());
+    };
+    if shared.get(CA_FILE) == Some(&ca) {
+        return Ok(());
+    }
+
+    let aside = plan.dir.with_extension(format!("unused-{}", unix_now()));
+    std::fs::rename(&plan.dir, &aside).with_context(|| format!("cannot rename {}", plan.dir.display()))?;
+    tracing::warn!(
+        "moved {} to {}, because this node has no data and the invitation has other secrets",
+        plan.dir.display(),
+        aside.display()
     );
     Ok(())
 }
@@ -195,16 +251,23 @@ fn generate() -> anyhow::Result<Secrets> {
     Ok(texts.map(|(name, text)| (name.to_string(), text)).into())
 }
 
-fn issue(dir: &Path, path: &Path, hosts: &[String]) -> anyhow::Result<()> {
+/// Returns a new server certificate and its key, in PEM.
+fn issue(dir: &Path, hosts: &[String]) -> anyhow::Result<String> {
     let issued = Authority::load(dir, SERVER_CA)?.server(hosts, CERTIFICATE_TTL_SECONDS)?;
-    match replace_generated(path, &format!("{}{}", issued.cert, issued.key)) {
-        // A node must be able to restart on a full disk.
-        Err(error) if path.exists() => {
-            tracing::warn!("keeping the old certificate: {error:#}");
-            Ok(())
-        }
-        written => written,
+    Ok(format!("{}{}", issued.cert, issued.key))
+}
+
+/// Replaces the certificate at `path` if it is old at `now`, in Unix seconds. Also replaces one that is not valid yet,
+/// which a clock that was ahead leaves behind.
+fn renew_if_due(dir: &Path, path: &Path, hosts: &[String], now: i64) -> anyhow::Result<()> {
+    let chain = Files::read([path])?.pem(path).certificates()?;
+    let current = CertificateInfo::parse(chain.first().context("the file has no certificate")?)?;
+    if (0..RENEWAL_AGE_SECONDS).contains(&now.saturating_sub(current.not_before)) {
+        return Ok(());
     }
+    replace_generated(path, &issue(dir, hosts)?)?;
+    tracing::info!("renewed the node's certificate");
+    Ok(())
 }
 
 fn read(path: &Path) -> anyhow::Result<String> {
@@ -257,6 +320,20 @@ mod tests {
 
         let error = start(second.path(), Some(&shared[..100])).unwrap_err();
         assert!(error.to_string().contains("copy the whole line"), "{error}");
+    }
+
+    #[test]
+    fn a_certificate_is_renewed_long_before_it_expires_and_if_it_is_not_valid_yet() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("server.pem");
+        start(dir.path(), None).unwrap();
+        replace_generated(&path, &issue(dir.path(), &[]).unwrap()).unwrap();
+
+        for (days, is_renewed) in [(0, false), (200, false), (300, true), (-1, true)] {
+            let before = read(&path).unwrap();
+            renew_if_due(dir.path(), &path, &[], unix_now() + days * 86_400).unwrap();
+            assert_eq!(read(&path).unwrap() != before, is_renewed, "after {days} days");
+        }
     }
 
     #[test]

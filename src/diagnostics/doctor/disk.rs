@@ -17,7 +17,7 @@ use bristlecone_storage::vfs::{RealVfs, Vfs};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
-use rustix::process::geteuid;
+use rustix::process::{getegid, geteuid};
 use tokio::time::{Instant, timeout_at};
 
 /// The minimum time between the starts of two probes.
@@ -87,11 +87,11 @@ impl DiskProbe {
 
 fn probe(dir: &Path) -> Disk {
     // Report the permissions of the data directory, which is the parent, if this user owns it. A mounted volume often
-    // belongs to root, and then those of the log's own directory are reported.
+    // belongs to root or, as in our image, to root's group. Then those of the log's own directory are reported.
     let own = dir
         .parent()
         .and_then(|data| data.metadata().ok())
-        .filter(|data| data.uid() == geteuid().as_raw());
+        .filter(|data| data.uid() == geteuid().as_raw() && data.gid() == getegid().as_raw());
     let mode = own.or_else(|| dir.metadata().ok()).map(|found| found.mode() & 0o777);
     let dir = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
     let (total_bytes, free_bytes) = RealVfs.space(dir).map_or((0, 0), |space| (space.total, space.free));

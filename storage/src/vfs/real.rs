@@ -11,7 +11,7 @@ use rustix::fs::{FallocateFlags, OFlags};
 use rustix::io::Errno;
 
 use super::{DirLock, FileType, Open, Space, Vfs, VfsFile, failed};
-use crate::permissions::inherit_owner;
+use crate::permissions::{explain_directory, inherit_owner};
 
 /// The file that is locked in order to lock its directory.
 const LOCK_FILE: &str = "LOCK";
@@ -115,7 +115,11 @@ impl Vfs for RealVfs {
                         cause,
                     ));
                 }
-                other => other.map_err(failed("create", dir))?,
+                Err(error) => {
+                    let text = format!("cannot create {}: {}", dir.display(), explain_directory(dir, &error));
+                    return Err(io::Error::new(error.kind(), text));
+                }
+                Ok(()) => {}
             }
         }
         // Sync even if the directory existed, because its creator may have crashed before syncing.

@@ -5,8 +5,9 @@ use std::process::Command;
 
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::backup::{self, Backups};
+use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
-use bristlecone_cluster_tests::{Cluster, Node};
+use bristlecone_cluster_tests::{Cluster, Node, until};
 use bristlecone_tier::tier;
 use serde_json::Value;
 
@@ -116,6 +117,48 @@ async fn a_node_that_loses_its_disk_waits_for_a_restore_and_continues_its_backup
     })
     .await;
     wait_for_schedule(&cluster, &backups.uri, 7 * DAY).await;
+}
+
+#[tier(ci, idle)]
+async fn a_share_that_is_mounted_after_a_new_cluster_has_begun_is_not_restored_silently() {
+    let mut cluster = Cluster::unstarted("backup-late-mount", 1);
+    let backups = Backups {
+        uri: backup_uri(&mut cluster),
+        key_file: None,
+        environment: Vec::new(),
+    };
+    let place = cluster.node(1).dir.join("backups");
+    let share = place.with_file_name("share");
+    backups.prepare(&mut cluster);
+    back_up_to(cluster.node(1), &backups.uri);
+
+    let mut ids = Vec::new();
+    for hidden in [&share, &place.with_file_name("covered")] {
+        cluster.node(1).wipe();
+        cluster.start_all();
+        cluster.wait_healthy().await;
+        wait_for_schedule(&cluster, &backups.uri, 7 * DAY).await;
+        backup::wait_current(&cluster).await;
+        until("the owner log's first entry", RECOVERY_TIMEOUT, || async {
+            fs::metadata(place.join("owner/1"))
+        })
+        .await;
+        ids.push(cluster.cluster_id(1).await);
+        cluster.kill_all();
+        fs::rename(&place, hidden).expect("movable");
+    }
+
+    fs::rename(&share, &place).expect("movable");
+    cluster.start_all();
+    let unrelated = format!("belongs to the unrelated cluster {}", ids[0]);
+    backup::wait_status(&cluster, "a warning about the owner log", |status| {
+        status["warnings"].to_string().contains(&unrelated)
+    })
+    .await;
+    backup::wait_success(&cluster, &["run", "--full"]).await;
+    let newest = format!("the newest are from cluster {}", ids[1]);
+    assert_error(&backups.offline(&["verify"]), &newest);
+    assert_success(&backups.offline(&["verify", "--cluster-id", &ids[1]]));
 }
 
 fn back_up_to(node: &mut Node, uri: &str) {
