@@ -2,15 +2,17 @@
 //!
 //! # Contract
 //! A program reads commands from its standard input, one per line, and exits when that is closed. It responds with a
-//! line that begins with `reply: `.
+//! line that begins with `reply: `. All its other output goes to its log.
 
 use std::fs::{self, File};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
+use tokio::sync::mpsc;
 
 use crate::needs;
 use crate::secure::TlsClient;
@@ -18,7 +20,7 @@ use crate::wait::within;
 
 /// How long a program may take to reply or to exit. Only a stuck workflow takes this long.
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// How much of a program's standard error a failed test prints.
+/// How much of a program's log a failed test prints.
 const LOG_LINES: usize = 30;
 
 /// A running program. Killed on drop.
@@ -26,7 +28,7 @@ const LOG_LINES: usize = 30;
 pub struct Program {
     name: String,
     process: Child,
-    replies: Lines<BufReader<ChildStdout>>,
+    replies: mpsc::Receiver<String>,
     log: PathBuf,
 }
 
@@ -51,12 +53,14 @@ impl Program {
             .arg(address)
             .args(arguments)
             .envs(TlsClient::of(address).iter().flat_map(TlsClient::environment));
+        let file = File::create(&log).expect("create the log");
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(File::create(&log).expect("create the log"));
+            .stderr(file.try_clone().expect("share the log"));
         let mut process = command.kill_on_drop(true).spawn().expect("start the program");
-        let replies = BufReader::new(process.stdout.take().expect("piped")).lines();
+        let (sender, replies) = mpsc::channel(1);
+        tokio::spawn(read_output(process.stdout.take().expect("piped"), sender, file));
         Self {
             name,
             process,
@@ -81,23 +85,15 @@ impl Program {
 
     /// Returns the next reply. Panics if the program fails.
     pub async fn reply(&mut self) -> String {
-        let reply = async {
-            // The Python SDK logs to standard output too.
-            while let Some(line) = self.replies.next_line().await.expect("read the output") {
-                if let Some(reply) = line.strip_prefix("reply: ") {
-                    return reply.to_owned();
-                }
-            }
-            panic!("{} has failed", self.name)
-        };
-        within(&self.name, TIMEOUT, reply).await
+        let reply = within(&self.name, TIMEOUT, self.replies.recv()).await;
+        reply.unwrap_or_else(|| panic!("{} has failed", self.name))
     }
 
     /// Closes the program's standard input, and panics unless it then exits successfully.
     pub async fn finish(mut self) {
         drop(self.process.stdin.take());
         let exit = async {
-            while let Ok(Some(_)) = self.replies.next_line().await {}
+            while self.replies.recv().await.is_some() {}
             self.process.wait().await.expect("wait for the program")
         };
         let status = within(&self.name, TIMEOUT, exit).await;
@@ -115,6 +111,17 @@ impl Drop for Program {
                 .for_each(|line| eprintln!("{line}"));
         } else {
             drop(fs::remove_file(&self.log));
+        }
+    }
+}
+
+/// Separates the replies from what the SDKs log to standard output. A worker would block once an unread pipe is full.
+async fn read_output(output: ChildStdout, replies: mpsc::Sender<String>, mut log: File) {
+    let mut lines = BufReader::new(output).lines();
+    while let Ok(Some(line)) = lines.next_line().await {
+        match line.strip_prefix("reply: ") {
+            Some(reply) => drop(replies.send(reply.to_owned()).await),
+            None => drop(writeln!(log, "{line}")),
         }
     }
 }

@@ -24,8 +24,8 @@ const PAGE: Page<Step> = Page {
 };
 const ACCOUNTS: [&str; 6] = ["go-1", "go-2", "go-3", "python-1", "python-2", "python-3"];
 const START_PRIMARY: &str = "bristlecone start --data-dir $NEW --bootstrap-expect 3 --join $SEEDS";
-/// The grace period outlasts the interval between the heartbeats of the long activity in `orders.py`.
-const SETTINGS: &str = "bristlecone.resumeGracePeriod=15s,bristlecone.backupPointInterval=1s";
+/// The grace period keeps its default, which is twice the heartbeat timeout in `orders.py`, as the page asks.
+const SETTINGS: &str = "bristlecone.backupPointInterval=1s";
 const STATUS: &str = "standby status --address $STANDBY";
 
 #[tier(ci, slow, needs(go_sdk, haproxy, minio, python_sdk))]
