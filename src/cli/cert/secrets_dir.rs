@@ -296,7 +296,7 @@ mod tests {
     #[test]
     fn nodes_that_start_together_in_one_directory_get_the_same_secrets() {
         let dir = tempfile::tempdir().unwrap();
-        let seen: Vec<String> = std::thread::scope(|scope| {
+        let seen: Vec<String> = thread::scope(|scope| {
             let nodes = [(); 4].map(|()| scope.spawn(|| start(dir.path(), None).unwrap()));
             nodes.map(|node| node.join().unwrap()).into()
         });

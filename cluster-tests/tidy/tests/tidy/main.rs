@@ -619,8 +619,13 @@ fn tests_wait_for_conditions_instead_of_sleeping() {
         "cluster-tests/src/probe.rs",
         "cluster-tests/src/wait.rs",
     ];
-    // The load generator paces itself on a dedicated thread, and the builder of aged stores has no async runtime.
-    let may_block = ["src/cli/bench/load.rs", "cluster-tests/aged/src/main.rs"];
+    // The load generator and the renewal of a certificate have dedicated threads, and the builder of aged stores has no
+    // async runtime.
+    let may_block = [
+        "src/cli/bench/load.rs",
+        "src/cli/cert/secrets_dir.rs",
+        "cluster-tests/aged/src/main.rs",
+    ];
     let mut found = Vec::new();
     for (name, text) in sources() {
         if text.contains(concat!("thread::", "sleep")) && !may_block.contains(&name.as_str()) {

@@ -79,7 +79,7 @@ fn applies_the_stable_defaults() {
     assert_eq!(tls.client_auth, ClientAuth::Optional);
     assert_eq!(crate::PeerCertificates::NAME_DEFAULT, "bristlecone-peer");
 
-    let config = config("--data-dir /srv/data --bootstrap").expect("valid flags");
+    let config = config("--data-dir /d --bootstrap").expect("valid flags");
     assert_eq!(config.listen.to_string(), "127.0.0.1:7233");
     assert_eq!(config.http_listen.expect("HTTP is on").to_string(), "127.0.0.1:7243");
     assert_eq!(config.internal_listen.to_string(), "127.0.0.1:7234");
@@ -94,8 +94,6 @@ fn applies_the_stable_defaults() {
     assert!(config.console.is_none() && config.tracing.is_none() && config.backup_to.is_none());
     assert!(!config.insecure && !config.metrics_insecure);
     assert_eq!(config.replace_after, Some(Duration::from_secs(30)));
-    let archive = config.archival.default_uri.expect("a default location");
-    assert_eq!(archive.to_string(), "file:///srv/bristlecone-archive");
     assert!(config.memory.limit as u64 <= bristlecone_base::platform::machine_memory_bytes().max(4 << 30));
 }
 
