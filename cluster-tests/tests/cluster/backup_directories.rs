@@ -7,11 +7,12 @@ use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::backup::{self, Backups, FAST_FLAGS, wait_current, wait_status, wait_success};
 use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT};
+use bristlecone_cluster_tests::node::StartMode;
 use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_tier::tier;
 
 use super::data_directory::{assert_wrapper_works, wrapped};
-use super::{assert_error, stderr, stdout};
+use super::{assert_error, stderr, stdout, wait_cli_success};
 
 /// This path names a different directory in each process.
 const LOCAL: &str = "/proc/self/cwd/local 100%";
@@ -87,11 +88,26 @@ async fn backups_to_the_first_nodes_directory_continue_after_two_nodes_join() {
     })
     .await;
     wait_success(&cluster, &["run", "--full"]).await;
+
+    // The first node loses its data, but not the directory. No other node begins new backups while it is no member.
+    cluster.node(1).kill();
+    cluster.node(1).wipe();
+    wait_cli_success(&cluster, 2, &["remove", "n1", "--force"]).await;
+    wait_status(&cluster, "the lost directory", |status| {
+        status["warnings"].to_string().contains("no member has them now")
+    })
+    .await;
+    let seeds = vec![cluster.node(2).location.internal.clone()];
+    cluster.node(1).set_start_mode(StartMode::Join { seeds });
+    start_in_own_directory(&mut cluster, 1);
+    cluster.wait_healthy().await;
+    start_workflows(&api, "replaced").await;
+    wait_current(&cluster).await;
     cluster.kill_all();
 
     assert_eq!(fs::read_dir(&empty).expect("listed").count(), 0);
     assert!(!absent.exists());
-    assert_eq!(restored_workflows(first).await, 30);
+    assert_eq!(restored_workflows(first).await, 40);
 }
 
 fn start_in_own_directory(cluster: &mut Cluster, number: usize) {

@@ -5,7 +5,8 @@
 //! The cluster's directory has a *marker* file, which is named after the family of clusters (`crate::owner_log`). A
 //! node stores backups only where it finds the marker, and such a node is a *holder*. Only the meta group's leader
 //! creates a marker, and only if no member has one: in a new destination, or in one that was emptied. Once a restore
-//! point is stored, every member must have confirmed that, because a member that is down may be the only holder.
+//! point is stored, every member must have confirmed that, because a member that is down may be the only holder. If only
+//! some members were holders, the leader must also be one of those, so that backups never move to another disk unasked.
 
 use std::time::Duration;
 
@@ -47,6 +48,15 @@ impl BackupAgent {
 
             let access = self.refuse_if_held_elsewhere(uri).await?;
             let view = self.ctx.meta.view();
+            let holders = directory_holders(&view.backup);
+            if is_destination(&view, uri) && !holders.is_empty() && !holders.contains(&self.ctx.me) {
+                return Err(refused(format!(
+                    "{uri} had this cluster's backups only on {}, and no member has them now; bring that directory \
+                     back on any node, or choose another destination",
+                    name_nodes(holders)
+                )));
+            }
+
             let unknown: Vec<u64> = access.silent.keys().chain(access.unable.keys()).copied().collect();
             if has_point(&view) && !unknown.is_empty() {
                 return Err(refused(format!(
