@@ -60,6 +60,9 @@ pub struct Pruned {
     pub points: PointSample,
     /// The number of bases, including abandoned ones.
     pub bases: u64,
+    /// The number of unfinished bases that remain although a later base has begun. They were written to so recently
+    /// that they may still be in progress.
+    pub unfinished_bases_kept: u64,
     /// The number of objects of all kinds.
     pub objects: u64,
     /// Their total size.
@@ -352,9 +355,14 @@ impl Pruner<'_> {
         for id in bases {
             let is_finished = retained.finished.contains(id);
             let is_needed = retained.kept.contains_key(id) && !planted!(NeededBasePruned);
-            if is_needed || (!is_finished && (Some(id) == newest || self.is_recent(id).await?)) {
+            if is_needed || (!is_finished && Some(id) == newest) {
                 continue;
             }
+            if !is_finished && self.is_recent(id).await? {
+                self.pruned.unfinished_bases_kept += 1;
+                continue;
+            }
+
             let objects = self.repository.objects(&names::base_dir(id), None);
             let own = objects.try_filter(|object| ready(names::is_in_base(&object.key)));
             let deleted = self.delete(own.boxed()).await?;

@@ -120,7 +120,7 @@ async fn a_stalled_backup_is_kept_until_a_later_one_starts() {
     source.copy_chunk(&mut stalled, 1).await;
     source.work();
     source.ship(source.log.len(), source.log.len()).await;
-    prune(&source, 0, false).await.unwrap();
+    assert_eq!(prune(&source, 0, false).await.unwrap().unfinished_bases_kept, 1);
     assert_eq!(source.names(&abandoned.id).len(), 1);
 
     source.advance(100 * HOUR);

@@ -102,6 +102,7 @@ fn to_json(pruned: &Pruned, dry_run: bool) -> Value {
         "points": pruned.points.count,
         "sample": pruned.points.sample.iter().map(|point| &point.id).collect::<Vec<_>>(),
         "bases": pruned.bases,
+        "unfinished_bases_kept": pruned.unfinished_bases_kept,
         "objects": pruned.objects,
         "bytes": pruned.bytes,
         "oldest_kept": pruned.oldest_kept.as_ref().map(|point| &point.id),
@@ -129,6 +130,13 @@ fn to_text(pruned: &Pruned, dry_run: bool) -> String {
             "The oldest remaining point is {}, from {}.",
             point.id,
             format_time(point.time)
+        ));
+    }
+    if pruned.unfinished_bases_kept > 0 {
+        lines.push(format!(
+            "Kept {} unfinished bases, which were written to in the last hour. They may contain deleted data. To \
+             remove them, prune again in an hour.",
+            pruned.unfinished_bases_kept
         ));
     }
     if let Some(reason) = &pruned.log_kept_because {
