@@ -68,7 +68,7 @@ impl Groups {
         if pinned_after(group) < index {
             return Err(Error::Busy(format!(
                 "a backup or a snapshot still needs the log of group {id}; if backups are not continuous, run \
-                 `bristlecone backup run`"
+                 `bristlecone backup run` in another terminal, while this command waits"
             )));
         }
 

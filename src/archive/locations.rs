@@ -35,6 +35,7 @@ use bristlecone_runtime::retry::RetryPolicy;
 use bristlecone_runtime::{Entropy, tick};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 /// The name of the default directory, which is next to the data directory.
@@ -82,6 +83,8 @@ pub struct ArchiveLocations {
     problem: Mutex<String>,
     /// Why a directory that is in use cannot last; empty if nothing is known against any.
     storage_problem: Mutex<String>,
+    /// Has a receiver for each round of uploads that began since the last [`ArchiveLocations::wait_for_uploads`].
+    uploads: Mutex<watch::Sender<()>>,
 }
 
 impl ArchiveLocations {
@@ -104,7 +107,20 @@ impl ArchiveLocations {
             entropy,
             problem: Mutex::default(),
             storage_problem: Mutex::default(),
+            uploads: Mutex::default(),
         }
+    }
+
+    /// Waits until the uploads that this node has begun so far have ended. Later ones are not delayed. Only one call may
+    /// wait at a time.
+    pub async fn wait_for_uploads(&self) {
+        let earlier = std::mem::take(&mut *self.uploads.lock());
+        earlier.closed().await;
+    }
+
+    /// Returns a guard, which a round of uploads must hold from before it reads its runs until it ends.
+    pub(crate) fn begin_uploads(&self) -> watch::Receiver<()> {
+        self.uploads.lock().subscribe()
     }
 
     /// Returns the keys that encrypt all archives.

@@ -295,6 +295,7 @@ impl PeerService {
             request::Kind::List(list) => self.visibility.serve_list(list, deadline).await,
             request::Kind::AuditVisibility(audit) => self.visibility.serve_audit(audit, deadline).await,
             request::Kind::ListRemains(list) => self.namespace_data.serve_remains(list).await,
+            request::Kind::FindOutboxMessage(find) => self.namespace_data.serve_find_outbox_message(find).await,
             request::Kind::CountUnfinishedTasks(count) => self.namespace_data.serve_unfinished_tasks(count).await,
             request::Kind::ListDirtyMarkers(list) => self.migration_scanner.serve_dirty_markers(list).await,
             request::Kind::ScanRuns(scan) => self.migration_scanner.serve_scan(scan).await,

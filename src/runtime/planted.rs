@@ -315,6 +315,8 @@ bugs! {
     StuckIndexKept,
     /// Continue-as-new drops the receipts that deduplicate incoming messages.
     ReceiptsLost,
+    /// The sweep deletes a receipt although its message is still being delivered.
+    NeededReceiptSwept,
     /// Recovery mistakes a lost log tail for one that was never written.
     LostTailAccepted,
     /// The handshake accepts whichever process claims a node id last.

@@ -32,7 +32,9 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         ],
         Bug::DeferredFollowerCounted | Bug::DeferralProlonged | Bug::LastCommitUnannounced => &["deferred-followers"],
         Bug::ReadWithoutBarrier => &["linearizability", "lists"],
-        Bug::DedupOff | Bug::DoubleCompletion | Bug::RetriedAsNew | Bug::ReceiptsLost => &["exactly-once"],
+        Bug::DedupOff | Bug::DoubleCompletion | Bug::RetriedAsNew | Bug::ReceiptsLost | Bug::NeededReceiptSwept => {
+            &["exactly-once"]
+        }
         Bug::DeadlinesForgotten | Bug::OutboxForgotten | Bug::OfferedOnce | Bug::BrokerKept => &["liveness"],
         // Half of the slots lose their rows.
         Bug::SnapshotCutShort | Bug::IngestOverOld => &["durability", "consistency", "lists", "liveness of rows"],

@@ -2,20 +2,24 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
+use bristlecone_cluster_tests::archival;
 use bristlecone_cluster_tests::backup::{self, Backups};
 use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::object_store::ObjectStore;
 use bristlecone_cluster_tests::until;
 use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecutionRequest;
 use bristlecone_tier::tier;
 
 use super::pages::Page;
-use super::{assert_success, wait_cli_error};
+use super::{assert_success, stderr, wait_cli_error};
 
 const PAGE: Page<Vec<&str>> = Page {
     text: include_str!("../../../docs/operate/deletion.md"),
@@ -55,14 +59,7 @@ async fn a_deleted_workflow_is_erased_from_the_nodes_and_the_backups() {
     api.signal(&secret_id, "s", &secret, "3").await.expect("signaled");
     let kept_history = api.history("kept", &kept_run).await.expect("a history");
 
-    let request = DeleteWorkflowExecutionRequest {
-        namespace: NAMESPACE.into(),
-        workflow_execution: Some(execution(&secret_id, "")),
-    };
-    let delete = api.call(request, async |mut client, request| {
-        client.delete_workflow_execution(request).await
-    });
-    delete.await.expect("deleted");
+    delete(&api, &secret_id).await;
     until("the workflow to be gone", RECOVERY_TIMEOUT, || async {
         match api.describe(&secret_id).await {
             Err(status) if status.code() == tonic::Code::NotFound => Ok(()),
@@ -122,6 +119,61 @@ async fn a_deleted_workflow_is_erased_from_the_nodes_and_the_backups() {
     assert_eq!(api.history("kept", &kept_run).await.expect("a history"), kept_history);
     let missing = api.describe(&secret_id).await.expect_err("it was deleted");
     assert_eq!(missing.code(), tonic::Code::NotFound);
+}
+
+#[tier(ci, idle, needs(minio))]
+async fn a_workflow_that_is_deleted_during_its_upload_is_erased_from_the_archive() {
+    let [delete_archived] = PAGE.section("Erase it from an archive");
+    let store = ObjectStore::s3().await;
+    let uri = store.uri("archive");
+    let mut cluster = Cluster::unstarted("deletion-archive", 1);
+    archival::configure(&mut cluster, &uri);
+    store.configure(cluster.node(1));
+    cluster.start_all();
+    cluster.wait_healthy().await;
+    let api = Api::new(&cluster.addresses());
+    archival::enable(&api, "", Duration::from_secs(86_400)).await;
+
+    store.pause_after(40_000);
+    let input: Vec<String> = (0..10).map(|_| random_text()).collect();
+    archival::close_run(&api, "order-17", &input).await;
+    until("an upload", RECOVERY_TIMEOUT, || async {
+        store.is_paused().then_some(()).ok_or("none")
+    })
+    .await;
+    delete(&api, "order-17").await;
+    wait_cli_error(
+        &cluster,
+        1,
+        &["erase-deleted", "--timeout", "2s"],
+        "an upload to an archive",
+    )
+    .await;
+
+    store.start();
+    assert_success(&cluster.cli(1, &["erase-deleted", "--timeout", "2m"]));
+    let mut command = Command::new(server_binary());
+    for word in delete_archived {
+        command.arg(match word {
+            "s3://my-bucket/archive" => &uri,
+            "orders" => NAMESPACE,
+            other => other,
+        });
+    }
+    command.arg("--yes").envs(store.env());
+    assert!(assert_success(&command.output().expect("the CLI runs")).contains("histories: 1"));
+    assert!(stderr(&command.output().expect("the CLI runs")).contains("has no such run"));
+}
+
+async fn delete(api: &Api, workflow_id: &str) {
+    let request = DeleteWorkflowExecutionRequest {
+        namespace: NAMESPACE.into(),
+        workflow_execution: Some(execution(workflow_id, "")),
+    };
+    let delete = api.call(request, async |mut client, request| {
+        client.delete_workflow_execution(request).await
+    });
+    delete.await.expect("deleted");
 }
 
 /// Returns the words after `bristlecone` in each command of a section.

@@ -150,6 +150,7 @@ impl<'a> Worker<'a> {
 
     /// Archives the first runs at `floors`. Returns the floors of the runs that it did not try, and its outcome.
     async fn archive(&self, floors: Floors) -> anyhow::Result<(Floors, Outcome)> {
+        let _uploads = self.archiver.locations.begin_uploads();
         let namespace_id = self.namespace_id.clone();
         let limit = if self.is_failing { RUNS_IN_BACKOFF } else { RUNS_MAX };
         let (runs, rest) = self

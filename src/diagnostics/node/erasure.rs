@@ -6,18 +6,22 @@
 //! # Contract
 //! A member reports a request as finished only after an erasure that began after the member had first seen the id. That
 //! erasure covers every deletion that was committed before it began:
-//! 1. The member asks each group's leader for the index of its last entry, which is the group's *goal*. While
-//!    backups are on, the meta group's goal is the last entry that they have stored.
-//! 2. It waits until its own replica has applied the goal, and the replicas of all responding members have received it.
-//! 3. It purges its logs up to the goals, and replaces the log's files.
-//! 4. It rewrites the files of its state store.
+//! 1. The member waits until its replicas have applied what their leaders have.
+//! 2. It waits for the uploads to archives that it began before, so that `archive delete` will find their objects.
+//! 3. It deletes the receipts that are no longer needed, because they contain workflow ids.
+//! 4. It asks each group's leader for the index of its last entry, which is the group's *goal*. While backups are on,
+//!    the meta group's goal is the last entry that they have stored.
+//! 5. It waits until its own replica has applied the goal, and the replicas of all responding members have received it.
+//! 6. It purges its logs up to the goals, and replaces the log's files.
+//! 7. It rewrites the files of its state store.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_base::members::{Responses, ask_members};
-use bristlecone_engine::metadata::{META_GROUP, group_name};
+use bristlecone_engine::metadata::{META_GROUP, group_name, slots};
+use bristlecone_engine::routing::NamespaceData;
 use bristlecone_engine::routing::errors::reason_of;
 use bristlecone_proto::admin::EraseDeletedResponse;
 use bristlecone_proto::node::{ErasureStatus, StatusReply, request, response};
@@ -34,6 +38,10 @@ use super::ClusterControl;
 const REQUESTS_MAX: usize = 64;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// A restart is what leaks receipts, so the first sweep follows it soon.
+const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(120);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
+const SWEEP_RETRY_PAUSE: Duration = Duration::from_secs(3_600);
 
 /// The erasures of this node, which are numbered from 1.
 #[derive(Debug, Default)]
@@ -95,7 +103,7 @@ impl ClusterControl {
     }
 
     /// Runs the requested erasures, until the node stops.
-    pub fn run_erasures(self: Arc<Self>) -> BoxFuture<'static, ()> {
+    pub fn run_erasures(self: Arc<Self>, data: Arc<NamespaceData>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             loop {
                 self.erasures.requested.notified().await;
@@ -103,6 +111,19 @@ impl ClusterControl {
                     continue;
                 };
 
+                while let Err(reason) = self.catch_up().await {
+                    self.set_erasure_activity(&reason);
+                    sleep(RETRY_PAUSE).await;
+                }
+                self.set_erasure_activity("an upload to an archive is in progress");
+                self.archives.wait_for_uploads().await;
+                self.set_erasure_activity("deleting the receipts of messages between workflows");
+                while let Err(rejection) = data.sweep_receipts(slots::ALL).await {
+                    self.set_erasure_activity(&format!("cannot delete receipts: {}", rejection.message));
+                    sleep(RETRY_PAUSE).await;
+                }
+
+                self.set_erasure_activity("purging the log");
                 let mut goals = BTreeMap::new();
                 while let Err(reason) = self.purge_logs(&mut goals).await {
                     self.set_erasure_activity(&reason);
@@ -115,6 +136,41 @@ impl ClusterControl {
                 self.erasures.state.lock().finished = number;
             }
         })
+    }
+
+    /// Deletes the leaked receipts of the shards that this node leads, once a day, until the node stops.
+    pub fn sweep_receipts_periodically(self: Arc<Self>, data: Arc<NamespaceData>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            sleep(FIRST_SWEEP_DELAY).await;
+            loop {
+                let pause = match self.sweep_led_shards(&data).await {
+                    Ok(()) => SWEEP_INTERVAL,
+                    Err(reason) => {
+                        tracing::info!(reason, "postponed the deletion of leaked receipts");
+                        SWEEP_RETRY_PAUSE
+                    }
+                };
+                sleep(pause).await;
+            }
+        })
+    }
+
+    async fn sweep_led_shards(&self, data: &NamespaceData) -> Result<(), String> {
+        // A cluster that is being stopped or has just been restored should not change by itself.
+        if self.router.meta().hold().is_some() {
+            return Err("the cluster is held".to_string());
+        }
+        for group in self.groups.list() {
+            let leads = group.leadership().borrow().leader == Some(self.info.node_id);
+            if leads
+                && group.id() != META_GROUP
+                && let Some(extent) = group.extent()
+            {
+                let swept = data.sweep_receipts(slots::of_extent(&extent)).await;
+                swept.map_err(|rejection| rejection.message)?;
+            }
+        }
+        Ok(())
     }
 
     async fn ask_erasure(&self, node: u64, id: u64) -> Result<ErasureStatus, String> {
@@ -131,6 +187,21 @@ impl ClusterControl {
             Ok(Some(response::Kind::ErasureStatus(status))) => Ok(status),
             other => Err(reason_of(other)),
         }
+    }
+
+    /// Waits until this node's replicas have applied every committed deletion, or returns why they have not.
+    async fn catch_up(&self) -> Result<(), String> {
+        let members: Vec<u64> = self.router.meta().present_nodes().collect();
+        let statuses = self.statuses_of(members).await.by_node;
+        for group in self.groups.list() {
+            let name = group_name(group.id());
+            let Some(leader) = leader_status(&statuses, group.id()) else {
+                return Err(format!("{name} has no leader"));
+            };
+            let applied = group.wait_applied(leader.last_index, CALL_TIMEOUT).await;
+            applied.map_err(|_| format!("this node is behind in {name}"))?;
+        }
+        Ok(())
     }
 
     /// Purges the log of each group up to its goal, which it keeps in `goals`, or returns why that must wait.
@@ -216,7 +287,7 @@ impl State {
             return None;
         }
         self.begun = number;
-        self.activity = "purging the log".to_string();
+        self.activity = "catching up with the leaders".to_string();
         Some(number)
     }
 }

@@ -8,7 +8,7 @@
 //! | [`WorkflowClient`] | Updates and resets, which also read history |
 //! | [`TaskDispatcher`] | Polls, task responses and query results |
 //! | [`VisibilityClient`] | Visibility queries and audits across all shards |
-//! | [`NamespaceData`] | Fences and scans for namespace deletion, lists task queues, and repairs the shards' time |
+//! | [`NamespaceData`] | Fences and scans for namespace deletion, lists task queues, sweeps receipts, and repairs time |
 //! | [`ShardSender`] | Outbox deliveries on behalf of shards |
 //!
 //! # Contract
@@ -26,6 +26,7 @@ mod metrics;
 mod namespace_data;
 mod nexus;
 mod principal;
+mod receipts;
 mod requests;
 mod reset;
 pub mod router;

@@ -12,7 +12,7 @@
 //! |---|---|---|
 //! | the row is applied | row | The next epoch sends it. |
 //! | the receiver applied it | row and receipt | It is resent, and the receipt supplies the reply. |
-//! | the reply is applied | receipt | The receipt may leak. It is small and never used again. |
+//! | the reply is applied | receipt | A sweep deletes the receipt (`routing/receipts.rs`). |
 //!
 //! A stalled connection or a suspended node can delay a duplicate for a long time, and the duplicate must not be
 //! applied after the receipt is deleted. Each attempt therefore expires a fixed time after its sender last confirmed
@@ -66,7 +66,7 @@ const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying a leadership confirmation that reached no quorum.
 const QUORUM_RETRY: RetryPolicy = RetryPolicy::constant("outbox_leadership_check", Duration::from_millis(50));
 /// How long a receipt outlives its row. This is long enough for every attempt to expire on any leader's clock.
-const RECEIPT_RETENTION: Duration = Duration::from_secs(12);
+pub(crate) const RECEIPT_RETENTION: Duration = Duration::from_secs(12);
 /// Number of attempts to delete a receipt.
 const FORGET_ATTEMPTS: u32 = 10;
 const FORGET_RETRY: RetryPolicy = RetryPolicy::constant("receipt_deletion", BACKOFF_MAX).with_attempts(FORGET_ATTEMPTS);

@@ -13,7 +13,7 @@
 //! |---|---|---|
 //! | the outbox row is written | outbox row | the message is delivered |
 //! | the message is applied | outbox row, receipt | the message is redelivered and gets the stored reply |
-//! | the reply is applied | receipt | the sender's shard sends [`DropReceipt`] |
+//! | the reply is applied | receipt | the shard's sweep for leaked receipts sends [`DropReceipt`] |
 //!
 //! A retryable rejection creates no receipt and is not applied as a reply. The row stays and is delivered again.
 //!

@@ -39,6 +39,7 @@ use bristlecone_base::node_health::{Clocks, ClusterHealth, DelayMeter, Disk, Hea
 use bristlecone_diagnostics::node::ClusterControl;
 use bristlecone_engine::matching::Queues;
 use bristlecone_engine::metadata::{Meta, MetaView, placement};
+use bristlecone_engine::routing::NamespaceData;
 use bristlecone_engine::shard::{ShardContext, Shards};
 use bristlecone_proto::node::{MetaCall, NodeFault, Refusal, Request, meta_call, request};
 use bristlecone_proto::record::Member;
@@ -89,6 +90,7 @@ pub(super) struct ReconcilerContext {
     pub delays: Arc<DelayMeter>,
     pub disk: Arc<Disk>,
     pub control: Arc<ClusterControl>,
+    pub namespace_data: Arc<NamespaceData>,
     /// The members that are presumed lost, whose replicas are being rebuilt on other nodes. Empty unless this node
     /// leads the meta group.
     pub lost: Mutex<BTreeSet<u64>>,
@@ -107,7 +109,12 @@ pub(super) fn spawn(
     tasks.spawn_service("heartbeats", monitor::send_heartbeats(ctx.clone()));
     tasks.spawn_service("membership", track_members(ctx.clone()));
     tasks.spawn_service("disk monitor", space::watch_disk(ctx.clone()));
-    tasks.spawn_service("erasures", ctx.control.clone().run_erasures());
+    tasks.spawn_service("erasures", ctx.control.clone().run_erasures(ctx.namespace_data.clone()));
+    let sweeps = ctx
+        .control
+        .clone()
+        .sweep_receipts_periodically(ctx.namespace_data.clone());
+    tasks.spawn_service("receipt sweeps", sweeps);
     tasks.spawn_service("usage reports", space::report_usage(ctx.clone()));
     tasks.spawn_service("quorum monitor", quorum::watch(ctx.clone()));
     tasks.spawn_service("readiness", readiness::watch(ctx.clone()));

@@ -224,6 +224,7 @@ pub(crate) fn assemble(config: &NodeConfig, env: &Env, base: &Foundation) -> Com
         delays: base.sensors.delays.clone(),
         disk: base.sensors.disk.clone(),
         control,
+        namespace_data: namespace_data.clone(),
         lost: Default::default(),
     });
     Components {

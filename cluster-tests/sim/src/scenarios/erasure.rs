@@ -42,7 +42,7 @@ pub(super) async fn under_faults(cluster: &TestCluster) -> anyhow::Result<()> {
     cluster.check_lists().await
 }
 
-async fn erase(cluster: &TestCluster, node: &Arc<SimNode>, erasure_id: u64) -> Option<EraseDeletedResponse> {
+pub(super) async fn erase(cluster: &TestCluster, node: &Arc<SimNode>, erasure_id: u64) -> Option<EraseDeletedResponse> {
     let request = EraseDeletedRequest { erasure_id };
     let response = admin(&cluster.world, node).erase_deleted(request).await.ok()?;
     Some(response.into_inner())

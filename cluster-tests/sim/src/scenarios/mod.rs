@@ -140,6 +140,8 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("retention-by-outcome", Some(Bug::ShortestRetentionForAll)),
     ("retention-by-outcome", Some(Bug::LongestRetentionForAll)),
     ("erasure-under-faults", None),
+    ("erasure-of-receipts", None),
+    ("sweep-of-receipts", Some(Bug::NeededReceiptSwept)),
     ("task-queue-list", None),
     ("busy-worker-without-heartbeats", None),
     ("batch-without-known-workers", None),
@@ -363,6 +365,8 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "long-queue-after-failover" => backlogs::long_queue(&TestCluster::new(seed, 1).await?).await,
             "long-outbox-after-failover" => backlogs::long_outbox(&TestCluster::new(seed, 1).await?).await,
             "retention-in-shared-slot" => backlogs::shared_slot(&TestCluster::new(seed, 1).await?).await,
+            "sweep-of-receipts" => redelivery::after_a_sweep(&TestCluster::new(seed, 3).await?).await,
+            "erasure-of-receipts" => redelivery::before_an_erasure(&TestCluster::new(seed, 3).await?).await,
             "erasure-under-faults" => erasure::under_faults(&TestCluster::new(seed, 3).await?).await,
             "retention-by-outcome" => retention::by_outcome(&TestCluster::new(seed, 1).await?).await,
             "batch-without-known-workers" => {

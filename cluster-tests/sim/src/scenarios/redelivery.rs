@@ -1,50 +1,35 @@
-//! A scenario in which a message between workflows is applied, its reply is lost, and the receiver begins a new run.
+//! Scenarios in which a message between workflows is applied, and its reply is lost. The receiver then needs its
+//! receipt to recognize the redelivery.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
+use bristlecone_engine::metadata::slots;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, RespondWorkflowTaskCompletedRequest, StartWorkflowExecutionRequest,
     TerminateWorkflowExecutionRequest,
 };
-use bristlecone_storage::state::keys::slot_of;
+use bristlecone_storage::state::keys::{self, EntityRow, Key, slot_of};
+use bristlecone_storage::state::{Direction, Read};
 use tokio::time::sleep;
 
+use super::erasure::erase;
 use super::metadata::register;
 use super::{TestCluster, internals, leads, poll, until};
 use crate::node::SimNode;
 use crate::script;
 use crate::tenants::{Tenant, execution, timed};
 
+const SIGNALED: EventType = EventType::WorkflowExecutionSignaled;
+
 /// Checks that the redelivered signal does not reach the new run as well.
 pub(super) async fn after_new_run(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [from, to, _]) = cluster.roles().await?;
     let tenant = register(cluster, &from).await?;
-    let sender = id_led_by(&from, &tenant)?;
-    let receiver = id_led_by(&to, &tenant)?;
-    cluster
-        .api(&from)
-        .start_workflow_execution(tenant.start(&sender))
-        .await?;
-    let task_token = poll(&cluster.api(&from), &tenant.name).await?.task_token;
-    cluster
-        .api(&to)
-        .start_workflow_execution(tenant.start(&receiver))
-        .await?;
-
-    // The signal still arrives, but its reply does not.
-    cluster.world.network.cut(&to.host, &from.host);
-    let commands = vec![script::signal(&receiver, "once")];
-    let completion = RespondWorkflowTaskCompletedRequest {
-        task_token,
-        commands,
-        ..Default::default()
-    };
-    cluster.api(&from).respond_workflow_task_completed(completion).await?;
-    let is_signaled = async || has_event(cluster, &to, &tenant, &receiver, EventType::WorkflowExecutionSignaled).await;
-    until("the signal", async || matches!(is_signaled().await, Ok(true))).await?;
+    let (sender, receiver) = signal_without_reply(cluster, &tenant, &from, &to).await?;
     let terminate = TerminateWorkflowExecutionRequest {
         namespace: tenant.name.clone(),
         workflow_execution: execution(&receiver, ""),
@@ -60,13 +45,129 @@ pub(super) async fn after_new_run(cluster: &TestCluster) -> anyhow::Result<()> {
     sleep(Duration::from_secs(10)).await;
     cluster.world.network.heal(&to.host, &from.host);
 
-    let replied = EventType::ExternalWorkflowExecutionSignaled;
-    until("the reply", async || {
-        matches!(has_event(cluster, &to, &tenant, &sender, replied).await, Ok(true))
+    wait_for_reply(cluster, &to, &tenant, &sender).await?;
+    let is_signaled = has_event(cluster, &to, &tenant, &receiver, SIGNALED).await?;
+    ensure!(!is_signaled, "violated: one signal reached two runs");
+    Ok(())
+}
+
+/// Checks that a sweep keeps the receipt of a message that is still being delivered, and deletes it once it has leaked.
+pub(super) async fn after_a_sweep(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (_, [from, to, other]) = cluster.roles().await?;
+    let tenant = register(cluster, &from).await?;
+    let (sender, _) = signal_without_reply(cluster, &tenant, &from, &to).await?;
+    until("a follower to store the receipt", async || receipts(&other) == 1).await?;
+
+    let data = internals(&other)?.namespace_data;
+    let swept = data.sweep_receipts(slots::ALL).await;
+    swept.map_err(|rejection| anyhow!(rejection.message))?;
+    ensure!(receipts(&to) == 1, "violated: exactly-once: a needed receipt is gone");
+
+    leak_receipt(cluster, &tenant, &sender, [&from, &to, &other]).await?;
+    sleep(Duration::from_secs(150)).await;
+    let left = [&from, &to, &other].map(|node| receipts(node));
+    ensure!(left == [0; 3], "violated: erasure: receipts are left: {left:?}");
+    Ok(())
+}
+
+/// Checks that an erasure does not wait for the periodic sweep.
+pub(super) async fn before_an_erasure(cluster: &TestCluster) -> anyhow::Result<()> {
+    let (_, [from, to, other]) = cluster.roles().await?;
+    let tenant = register(cluster, &from).await?;
+    let (sender, _) = signal_without_reply(cluster, &tenant, &from, &to).await?;
+    leak_receipt(cluster, &tenant, &sender, [&from, &to, &other]).await?;
+
+    until("all members to erase", async || {
+        let response = erase(cluster, &from, 1).await;
+        response.is_some_and(|response| response.finished.len() == 3)
     })
     .await?;
-    ensure!(!is_signaled().await?, "violated: one signal reached two runs");
+    let left = [&from, &to, &other].map(|node| receipts(node));
+    ensure!(left == [0; 3], "violated: erasure: receipts are left: {left:?}");
     Ok(())
+}
+
+/// Makes a workflow on `from` signal one on `to`, and cuts the way of the reply. Returns both workflow ids.
+async fn signal_without_reply(
+    cluster: &TestCluster,
+    tenant: &Tenant,
+    from: &Arc<SimNode>,
+    to: &Arc<SimNode>,
+) -> anyhow::Result<(String, String)> {
+    let sender = id_led_by(from, tenant)?;
+    let receiver = id_led_by(to, tenant)?;
+    cluster
+        .api(from)
+        .start_workflow_execution(tenant.start(&sender))
+        .await?;
+    let task_token = poll(&cluster.api(from), &tenant.name).await?.task_token;
+    cluster
+        .api(to)
+        .start_workflow_execution(tenant.start(&receiver))
+        .await?;
+
+    cluster.world.network.cut(&to.host, &from.host);
+    let completion = RespondWorkflowTaskCompletedRequest {
+        task_token,
+        commands: vec![script::signal(&receiver, "once")],
+        ..Default::default()
+    };
+    cluster.api(from).respond_workflow_task_completed(completion).await?;
+    until("the signal", async || {
+        matches!(has_event(cluster, to, tenant, &receiver, SIGNALED).await, Ok(true))
+    })
+    .await?;
+    Ok((sender, receiver))
+}
+
+async fn wait_for_reply(
+    cluster: &TestCluster,
+    node: &Arc<SimNode>,
+    tenant: &Tenant,
+    sender: &str,
+) -> anyhow::Result<()> {
+    let replied = EventType::ExternalWorkflowExecutionSignaled;
+    until("the reply", async || {
+        matches!(has_event(cluster, node, tenant, sender, replied).await, Ok(true))
+    })
+    .await
+}
+
+/// Lets the reply of [`signal_without_reply`] through, and restarts all nodes before the receipt is deleted.
+async fn leak_receipt(
+    cluster: &TestCluster,
+    tenant: &Tenant,
+    sender: &str,
+    nodes: [&Arc<SimNode>; 3],
+) -> anyhow::Result<()> {
+    let [from, to, _] = nodes;
+    cluster.world.network.heal(&to.host, &from.host);
+    wait_for_reply(cluster, to, tenant, sender).await?;
+    for node in nodes {
+        cluster.world.crash(node, false);
+        cluster.world.start(node);
+    }
+    cluster.recovered().await?;
+
+    sleep(Duration::from_secs(20)).await;
+    ensure!(receipts(to) == 1, "the restart has leaked no receipt");
+    Ok(())
+}
+
+/// Returns the number of receipts in a node's store.
+fn receipts(node: &SimNode) -> usize {
+    let store = node.store();
+    let mut count = 0;
+    for slot in slots::ALL {
+        let scanned = store.scan(&keys::entities(slot), Direction::Forward, &mut |key, _| {
+            if let Ok((_, Key::Entity { row, .. })) = Key::parse(key) {
+                count += usize::from(matches!(row, EntityRow::Receipt { .. }));
+            }
+            ControlFlow::Continue(())
+        });
+        scanned.expect("the store is readable");
+    }
+    count
 }
 
 /// Returns a workflow id in a shard that `node` leads.

@@ -24,6 +24,11 @@ pub fn group_rows(group: u64) -> KeyRange {
     Prefix::new(GROUP_SLOT, 0x70).with(&group).range()
 }
 
+/// Returns the range of the rows of all entities in a slot.
+pub fn entities(slot: Slot) -> KeyRange {
+    Prefix::new(slot, 0x01).range()
+}
+
 /// Returns the range of an entity's rows, such as its record and receipts.
 pub fn entity_rows(slot: Slot, namespace_id: &str, workflow_id: &str) -> KeyRange {
     Prefix::new(slot, 0x01)
