@@ -389,7 +389,9 @@ start_node() {
   mkdir -p "$dir"
   # Use a separate process group, so that Ctrl-C reaches only this script, which then stops the nodes gracefully.
   set -m
-  nohup "$bristlecone" start --data-dir "$dir/data" --node-name "n$n" --listen "$(api_address "$n")" \
+  # The node would report this script's variables as misspelled settings.
+  env -u BRISTLECONE_BIN -u BRISTLECONE_CLUSTER_DIR -u BRISTLECONE_FIRST_PORT \
+    nohup "$bristlecone" start --data-dir "$dir/data" --node-name "n$n" --listen "$(api_address "$n")" \
     --internal-listen "$(internal_address "$n")" --http-port "$(http_port "$n")" --ui-port "$(ui_port "$n")" \
     --bootstrap-expect 3 --join "$seeds" ${secure[@]+"${secure[@]}"} >>"$dir/log" 2>&1 </dev/null &
   echo $! >"$dir/pid"
