@@ -5,6 +5,7 @@ from uuid import uuid4
 
 from calls import Calls, child
 from harness.proxy import proxy
+from test_restore import delete
 
 
 def test_this_cluster_is_not_taken_for_temporal(cluster, temporal, namespace):
@@ -43,6 +44,7 @@ async def test_a_copy_of_a_child_does_not_report_to_the_original_parent(cluster,
     await calls.complete("parent", child("child"))
     await calls.poll("child")
     file.write_text(cluster.temporal("workflow", "show", "-n", original, "-w", "child", "--output=json"))
+    await delete(cluster, calls.client, "child")
     from_file = "workflow", "restore", "-n", copy, "--from-history", file
     assert "pass --source-namespace" in cluster.cli(*from_file, succeeds=False)
     cluster.cli(*from_file, "--source-namespace", original)

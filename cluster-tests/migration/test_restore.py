@@ -82,7 +82,10 @@ async def interrupt(cluster, namespace, *arguments):
 
 
 async def delete(cluster, client, workflow_id):
-    """Deletes all runs of a workflow."""
+    """Deletes all runs of a workflow.
+
+    Do this before you restore a copy into another namespace. Otherwise its run id is refused once in 1,024 times.
+    """
     query = f"WorkflowId = '{workflow_id}'"
     async for it in client.list_workflows(query):
         execution = {"workflowId": workflow_id, "runId": it.run_id}
@@ -104,6 +107,7 @@ async def test_a_point_with_a_soft_deleted_namespace_has_its_workflows(cluster):
     await client.start_workflow(Part.run, id="kept", task_queue="nobody")
     cluster.cli("namespace", "soft-delete", "-n", name, "--yes")
     point = back_up(cluster)
+    cluster.temporal("operator", "namespace", "delete", "-n", name, "--yes")
     assert restore(cluster, f"{name}-copy", *point, "--all", "--source-namespace", name) == (1, 0)
 
 
@@ -220,10 +224,13 @@ async def test_an_archived_failure_can_be_restored_and_reset(cluster, monkeypatc
             await failed.result()
     before, archive = await events_of(client, "failed"), ("--from-archive", f"file://{cluster.directory}/archive")
     by_query = *archive, "--source-namespace", name, "--query", "ExecutionStatus = 'Failed'"
-    await until(lambda: restore(cluster, other, *by_query) == (1, 0), "the archival", interval=0.5)
-    assert await events_of(await cluster.connect(other), "failed") == before
-
+    await until(lambda: cluster.rpc("ListArchivedWorkflowExecutions", namespace=name).get("executions"), "the archival")
     await delete(cluster, client, "failed")
+    assert restore(cluster, other, *by_query) == (1, 0)
+    copies = await cluster.connect(other)
+    assert await events_of(copies, "failed") == before
+
+    await delete(cluster, copies, "failed")
     assert restore(cluster, name, *archive, "-w", "failed") == (1, 0)
     monkeypatch.setattr(Invoice, "is_broken", False)
     reset = ResetWorkflowExecutionRequest(

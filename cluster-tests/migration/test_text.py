@@ -21,7 +21,7 @@ from harness.temporal import older_releases, older_server
 from servers import SETTINGS
 from test_lifecycle import PATIENT, Migration
 from test_older import move, with_each_api
-from test_restore import refusal, restore
+from test_restore import delete, refusal, restore
 
 # `MARKED` is as long as `CUT`, which ends within its second character.
 MARKED, CUT, REPAIRED = "支@@", "支付".encode()[:5], "支\ufffd"
@@ -182,6 +182,7 @@ async def test_a_history_file_is_repaired_except_for_its_identifiers(cluster, tm
     await original.complete("failed", fail(failure(MARKED)))
     text = json.dumps({"events": list(map(MessageToDict, await original.events("failed")))}, ensure_ascii=False)
     file = tmp_path / "history.json"
+    await delete(cluster, original.client, "failed")
 
     file.write_bytes(cut(text.replace('"Order"', f'"{MARKED}"').encode()))
     assert f'the identifier "{REPAIRED}" is not UTF-8' in refusal(cluster, name, "--from-history", file)
