@@ -19,6 +19,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bristlecone_storage::state::StateStore;
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
+use tonic::Code;
 
 use super::metadata::register;
 use super::{TestCluster, WAIT_TIMEOUT, complete_task, internals, poll, until};
@@ -111,12 +112,16 @@ pub(super) async fn with_waiting_calls(cluster: &TestCluster) -> anyhow::Result<
         sleep(Duration::from_secs(1)).await;
         split(cluster, &widest(cluster)?).await?;
         let mut rng = Rng::of(cluster.world.options.seed, "worker");
-        for _ in 0..WORKFLOWS {
+        loop {
             answer_task(api.clone(), &tenant, &mut rng).await?;
         }
-        anyhow::Ok(())
     };
-    tokio::try_join!(biased; calls, split_and_work).context("violated: a call that waited during a split")?;
+    let outcome = tokio::select! {
+        biased;
+        results = calls => results.map(drop),
+        failure = split_and_work => failure,
+    };
+    outcome.context("violated: a call that waited during a split")?;
     cluster.check()
 }
 
@@ -455,7 +460,7 @@ async fn query_or_update(mut api: Service, tenant: &Tenant, number: usize) -> an
 async fn answer_task(mut api: Service, tenant: &Tenant, rng: &mut Rng) -> anyhow::Result<()> {
     let task = poll(&api, &tenant.name).await?;
     let task_token = task.task_token;
-    if task.query.is_some() {
+    let responded = if task.query.is_some() {
         let answer = RespondQueryTaskCompletedRequest {
             namespace: tenant.name.clone(),
             task_token,
@@ -463,7 +468,7 @@ async fn answer_task(mut api: Service, tenant: &Tenant, rng: &mut Rng) -> anyhow
             query_result: Some(script::payload("")),
             ..Default::default()
         };
-        api.respond_query_task_completed(answer).await?;
+        api.respond_query_task_completed(answer).await.map(drop)
     } else {
         let updates::UpdateResponses { messages, commands } = updates::respond(&task.messages, rng);
         let completion = RespondWorkflowTaskCompletedRequest {
@@ -472,7 +477,11 @@ async fn answer_task(mut api: Service, tenant: &Tenant, rng: &mut Rng) -> anyhow
             commands,
             ..Default::default()
         };
-        api.respond_workflow_task_completed(completion).await?;
+        api.respond_workflow_task_completed(completion).await.map(drop)
+    };
+    match responded {
+        // The leadership may move after a split. The task is then delivered again, and a worker ignores this error.
+        Err(status) if status.code() == Code::NotFound => Ok(()),
+        other => Ok(other?),
     }
-    Ok(())
 }
