@@ -14,7 +14,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 };
 use bristlecone_storage::state::keys::{self, EntityRow, Key, slot_of};
 use bristlecone_storage::state::{Direction, Read};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::erasure::erase;
 use super::metadata::register;
@@ -64,10 +64,11 @@ pub(super) async fn after_a_sweep(cluster: &TestCluster) -> anyhow::Result<()> {
     ensure!(receipts(&to) == 1, "violated: exactly-once: a needed receipt is gone");
 
     leak_receipt(cluster, &tenant, &sender, [&from, &to, &other]).await?;
-    sleep(Duration::from_secs(150)).await;
-    let left = [&from, &to, &other].map(|node| receipts(node));
-    ensure!(left == [0; 3], "violated: erasure: receipts are left: {left:?}");
-    Ok(())
+    let count_all = || [&from, &to, &other].map(|node| receipts(node));
+    let all_swept = until("the periodic sweep", async || count_all() == [0; 3]);
+    timeout(Duration::from_secs(150), all_swept)
+        .await
+        .with_context(|| format!("violated: erasure: receipts are left: {:?}", count_all()))?
 }
 
 /// Checks that an erasure does not wait for the periodic sweep.
@@ -149,6 +150,7 @@ async fn leak_receipt(
     }
     cluster.recovered().await?;
 
+    // There is no condition to wait for: a leaked receipt is one that is still there after its retention of 12 s.
     sleep(Duration::from_secs(20)).await;
     ensure!(receipts(to) == 1, "the restart has leaked no receipt");
     Ok(())
