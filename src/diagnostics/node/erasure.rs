@@ -110,29 +110,7 @@ impl ClusterControl {
                 let Some(number) = self.erasures.state.lock().begin() else {
                     continue;
                 };
-
-                while let Err(reason) = self.catch_up().await {
-                    self.set_erasure_activity(&reason);
-                    sleep(RETRY_PAUSE).await;
-                }
-                self.set_erasure_activity("an upload to an archive is in progress");
-                self.archives.wait_for_uploads().await;
-                self.set_erasure_activity("deleting the receipts of messages between workflows");
-                while let Err(rejection) = data.sweep_receipts(slots::ALL).await {
-                    self.set_erasure_activity(&format!("cannot delete receipts: {}", rejection.message));
-                    sleep(RETRY_PAUSE).await;
-                }
-
-                self.set_erasure_activity("purging the log");
-                let mut goals = BTreeMap::new();
-                while let Err(reason) = self.purge_logs(&mut goals).await {
-                    self.set_erasure_activity(&reason);
-                    sleep(RETRY_PAUSE).await;
-                }
-                while let Err(reason) = self.replace_files().await {
-                    self.set_erasure_activity(&reason);
-                    sleep(RETRY_PAUSE).await;
-                }
+                self.erase(&data).await;
                 self.erasures.state.lock().finished = number;
             }
         })
@@ -140,19 +118,40 @@ impl ClusterControl {
 
     /// Deletes the leaked receipts of the shards that this node leads, once a day, until the node stops.
     pub fn sweep_receipts_periodically(self: Arc<Self>, data: Arc<NamespaceData>) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            sleep(FIRST_SWEEP_DELAY).await;
-            loop {
-                let pause = match self.sweep_led_shards(&data).await {
-                    Ok(()) => SWEEP_INTERVAL,
-                    Err(reason) => {
-                        tracing::info!(reason, "postponed the deletion of leaked receipts");
-                        SWEEP_RETRY_PAUSE
-                    }
-                };
-                sleep(pause).await;
-            }
-        })
+        Box::pin(async move { repeat_sweep(|| self.sweep_led_shards(&data)).await })
+    }
+
+    /// Runs the steps of one erasure.
+    async fn erase(&self, data: &NamespaceData) {
+        self.run_step("catching up with the leaders", || self.catch_up()).await;
+
+        self.set_erasure_activity("an upload to an archive is in progress");
+        self.archives.wait_for_uploads().await;
+
+        let sweep = || async {
+            let swept = data.sweep_receipts(slots::ALL).await;
+            swept.map_err(|rejection| format!("cannot delete receipts: {}", rejection.message))
+        };
+        self.run_step("deleting the receipts of messages between workflows", sweep)
+            .await;
+
+        let goals = Mutex::new(BTreeMap::new());
+        self.run_step("purging the log", || self.purge_logs(&goals)).await;
+        self.run_step("replacing the log's files", || self.replace_files())
+            .await;
+    }
+
+    /// Repeats a step until it succeeds. The erasure reports `activity` at first, and then the reason for the latest
+    /// failure.
+    async fn run_step<F>(&self, activity: &str, attempt: impl Fn() -> F)
+    where
+        F: Future<Output = Result<(), String>>,
+    {
+        self.set_erasure_activity(activity);
+        while let Err(reason) = attempt().await {
+            self.set_erasure_activity(&reason);
+            sleep(RETRY_PAUSE).await;
+        }
     }
 
     async fn sweep_led_shards(&self, data: &NamespaceData) -> Result<(), String> {
@@ -191,28 +190,32 @@ impl ClusterControl {
 
     /// Waits until this node's replicas have applied every committed deletion, or returns why they have not.
     async fn catch_up(&self) -> Result<(), String> {
-        let members: Vec<u64> = self.router.meta().present_nodes().collect();
-        let statuses = self.statuses_of(members).await.by_node;
+        let statuses = self.member_statuses().await;
         for group in self.groups.list() {
-            let name = group_name(group.id());
-            let Some(leader) = leader_status(&statuses, group.id()) else {
-                return Err(format!("{name} has no leader"));
-            };
+            let leader = leader_status(&statuses, group.id())?;
             let applied = group.wait_applied(leader.last_index, CALL_TIMEOUT).await;
-            applied.map_err(|_| format!("this node is behind in {name}"))?;
+            applied.map_err(|_| format!("this node is behind in {}", group_name(group.id())))?;
         }
         Ok(())
     }
 
-    /// Purges the log of each group up to its goal, which it keeps in `goals`, or returns why that must wait.
-    async fn purge_logs(&self, goals: &mut BTreeMap<u64, u64>) -> Result<(), String> {
-        let members: Vec<u64> = self.router.meta().present_nodes().collect();
-        let statuses = self.statuses_of(members).await.by_node;
+    /// Purges the log of each group up to its goal, or returns why that must wait. `goals` has the goals of earlier
+    /// attempts, so that a replica that lags behind a busy leader can reach them.
+    async fn purge_logs(&self, goals: &Mutex<BTreeMap<u64, u64>>) -> Result<(), String> {
+        let statuses = self.member_statuses().await;
+        let reached = self.check_goals(&statuses, &mut goals.lock())?;
+        let purged = self.groups.purge_through(&reached).await;
+        purged.map_err(|error| error.to_string())
+    }
+
+    /// Updates the goal of each group, and returns them all if every responding member has received them.
+    fn check_goals(
+        &self,
+        statuses: &BTreeMap<u64, StatusReply>,
+        goals: &mut BTreeMap<u64, u64>,
+    ) -> Result<BTreeMap<u64, u64>, String> {
         for group in self.groups.list() {
-            let name = group_name(group.id());
-            let Some(leader) = leader_status(&statuses, group.id()) else {
-                return Err(format!("{name} has no leader"));
-            };
+            let leader = leader_status(statuses, group.id())?;
             // The entries up to an earlier leader's last one may never be committed, so a goal can fall.
             let goal = goals.entry(group.id()).or_insert(leader.last_index);
             *goal = leader.last_index.min(*goal);
@@ -224,14 +227,16 @@ impl ClusterControl {
 
             for (node, index) in &leader.matched {
                 if *index < *goal && statuses.contains_key(node) {
-                    return Err(format!("node {node} is behind in {name}"));
+                    return Err(format!("node {node} is behind in {}", group_name(group.id())));
                 }
             }
         }
-        self.groups
-            .purge_through(goals)
-            .await
-            .map_err(|error| error.to_string())
+        Ok(goals.clone())
+    }
+
+    async fn member_statuses(&self) -> BTreeMap<u64, StatusReply> {
+        let members: Vec<u64> = self.router.meta().present_nodes().collect();
+        self.statuses_of(members).await.by_node
     }
 
     /// Returns how far a backup has stored the meta group's log. That never reaches the log's end, because recording it
@@ -243,7 +248,6 @@ impl ClusterControl {
 
     /// Replaces the files of the log and of the store, or returns why that has failed.
     async fn replace_files(&self) -> Result<(), String> {
-        self.set_erasure_activity("replacing the log's files");
         self.groups.log().erase().await.map_err(|error| error.to_string())?;
 
         let mut progress = self.groups.erase_rows().await.map_err(|error| error.to_string())?;
@@ -287,14 +291,32 @@ impl State {
             return None;
         }
         self.begun = number;
-        self.activity = "catching up with the leaders".to_string();
+        self.activity = "starting".to_string();
         Some(number)
+    }
+}
+
+/// Calls `sweep` soon, and then once a day. A sweep that has failed is repeated sooner.
+async fn repeat_sweep<F>(sweep: impl Fn() -> F)
+where
+    F: Future<Output = Result<(), String>>,
+{
+    sleep(FIRST_SWEEP_DELAY).await;
+    loop {
+        let pause = match sweep().await {
+            Ok(()) => SWEEP_INTERVAL,
+            Err(reason) => {
+                tracing::info!(reason, "postponed the deletion of leaked receipts");
+                SWEEP_RETRY_PAUSE
+            }
+        };
+        sleep(pause).await;
     }
 }
 
 /// Returns the status of a group's leader, if a majority of its voters is in the leader's term. A leader that has been
 /// replaced may not know the latest entries.
-fn leader_status(statuses: &BTreeMap<u64, StatusReply>, group_id: u64) -> Option<&GroupStatus> {
+fn leader_status(statuses: &BTreeMap<u64, StatusReply>, group_id: u64) -> Result<&GroupStatus, String> {
     let status_on = |node: u64| {
         statuses
             .get(&node)?
@@ -302,12 +324,13 @@ fn leader_status(statuses: &BTreeMap<u64, StatusReply>, group_id: u64) -> Option
             .iter()
             .find(|status| status.group_id == group_id)
     };
-    statuses.keys().find_map(|node| {
+    let leader = statuses.keys().find_map(|node| {
         let leader = status_on(*node).filter(|status| status.leader == *node)?;
         let voters = leader.voters.iter().filter_map(|voter| status_on(*voter));
         let in_term = voters.filter(|status| status.term == leader.term).count();
         (in_term > leader.voters.len() / 2).then_some(leader)
-    })
+    });
+    leader.ok_or_else(|| format!("{} has no leader", group_name(group_id)))
 }
 
 #[cfg(test)]
@@ -324,6 +347,24 @@ mod tests {
         assert_eq!(state.begin(), Some(2));
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn the_sweep_is_repeated_after_a_day_or_an_hour_after_a_failure() {
+        let began = Instant::now();
+        let minutes = Mutex::new(Vec::new());
+        let sweep = || async {
+            let mut minutes = minutes.lock();
+            minutes.push(began.elapsed().as_secs() / 60);
+            if minutes.len() == 2 {
+                return Err("the cluster is held".to_string());
+            }
+            Ok(())
+        };
+
+        let three_days = Duration::from_secs(72 * 3_600);
+        tokio::time::timeout(three_days, repeat_sweep(sweep)).await.unwrap_err();
+        assert_eq!(*minutes.lock(), [0, 24, 25, 49].map(|hours| hours * 60 + 2));
+    }
+
     #[test]
     fn a_replaced_leader_sets_no_goal() {
         let reply = |term, leader, last_index| StatusReply {
@@ -338,8 +379,8 @@ mod tests {
             ..StatusReply::default()
         };
         let mut statuses = BTreeMap::from([(1, reply(4, 1, 10)), (2, reply(5, 3, 20))]);
-        assert!(leader_status(&statuses, 7).is_none());
+        assert!(leader_status(&statuses, 7).is_err());
         statuses.insert(3, reply(5, 3, 21));
-        assert_eq!(leader_status(&statuses, 7).map(|status| status.last_index), Some(21));
+        assert_eq!(leader_status(&statuses, 7).map(|status| status.last_index), Ok(21));
     }
 }

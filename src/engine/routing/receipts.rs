@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bristlecone_base::memory::Tenant;
 use bristlecone_proto::Required;
-use bristlecone_proto::entity::{DropReceipt, EntityId, Input, input};
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::node::{FindOutboxMessage, request, response};
 use bristlecone_runtime::planted;
 use bristlecone_runtime::retry::RetryPolicy;
@@ -30,7 +30,7 @@ use super::errors::unexpected_response;
 use super::fan_out::owned_slots;
 use super::router::Ask;
 use super::{NamespaceData, Result};
-use crate::shard::RECEIPT_RETENTION;
+use crate::shard::{RECEIPT_RETENTION, drop_receipt};
 
 /// The scan pauses after each page, which limits it to 50,000 rows per second.
 const PAGE_ROWS: usize = 1_024;
@@ -38,9 +38,9 @@ const PAGE_PAUSE: Duration = Duration::from_millis(20);
 /// Receipts are collected until they take this much memory, because each batch waits once for deliveries to expire.
 const BATCH_BYTES: usize = 4 << 20;
 const CONCURRENT_CALLS: usize = 16;
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Long enough for a failover.
-const RETRY: RetryPolicy = RetryPolicy::constant("receipt_sweep", Duration::from_secs(1)).with_attempts(10);
+const LOOKUP_RETRY: RetryPolicy = RetryPolicy::constant("receipt_sweep", Duration::from_secs(1)).with_attempts(10);
 
 /// The key of a receipt.
 #[derive(Debug)]
@@ -60,10 +60,11 @@ struct Scan {
 
 impl NamespaceData {
     /// Deletes the receipts that are no longer needed, among those that this node stores in `slots`. That takes at
-    /// least 12 s if there are any. The receipts of a quarantined entity or a held namespace are left.
+    /// least 12 s if there are any. The receipts of a quarantined entity are left.
     ///
     /// # Errors
-    /// `UNAVAILABLE` if the store cannot be read, or the error of a shard that has not responded for about 10 s.
+    /// `UNAVAILABLE` if the store cannot be read, or the error of a shard that has failed ten attempts. Those take up to
+    /// two and a half minutes.
     pub fn sweep_receipts(&self, slots: Range<Slot>) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let mut scan = Scan {
@@ -118,7 +119,7 @@ impl NamespaceData {
     async fn drop_unneeded(&self, receipts: Vec<Receipt>) -> Result<()> {
         let mut checks = stream::iter(receipts)
             .map(|receipt| async move {
-                let is_needed = RETRY.begin().run(|| self.is_in_outbox(&receipt), |_| true).await;
+                let is_needed = LOOKUP_RETRY.begin().run(|| self.is_in_outbox(&receipt), |_| true).await;
                 is_needed.map(|is_needed| (receipt, is_needed))
             })
             .buffer_unordered(CONCURRENT_CALLS);
@@ -134,7 +135,11 @@ impl NamespaceData {
 
         sleep(RECEIPT_RETENTION).await;
         stream::iter(unneeded)
-            .map(|receipt| async move { RETRY.begin().run(|| self.drop_receipt(&receipt), |_| true).await })
+            .map(|receipt| async move {
+                let receiver = &receipt.receiver;
+                let deliver = |input, deadline| self.router.ask(receiver, Ask::Input(Box::new(input)), deadline);
+                drop_receipt(&receipt.sender, receipt.sequence, deliver).await
+            })
             .buffer_unordered(CONCURRENT_CALLS)
             .try_collect()
             .await
@@ -151,7 +156,7 @@ impl NamespaceData {
             sequence: receipt.sequence,
         };
         let serve = |find| self.serve_find_outbox_message(find);
-        let deadline = Instant::now() + CALL_TIMEOUT;
+        let deadline = Instant::now() + LOOKUP_TIMEOUT;
         let asked = self
             .router
             .ask_leader(group_id, find, request::Kind::FindOutboxMessage, serve, deadline);
@@ -159,23 +164,6 @@ impl NamespaceData {
             response::Kind::IsInOutbox(is_in_outbox) => Ok(is_in_outbox),
             _ => Err(unexpected_response(group_id)),
         }
-    }
-
-    async fn drop_receipt(&self, receipt: &Receipt) -> Result<()> {
-        let drop_receipt = DropReceipt {
-            sender: Some(receipt.sender.clone()),
-            sequence: receipt.sequence,
-        };
-        let input = Input {
-            kind: Some(input::Kind::DropReceipt(drop_receipt)),
-            origin: None,
-        };
-        let deadline = Instant::now() + CALL_TIMEOUT;
-        let asked = self
-            .router
-            .ask(&receipt.receiver, Ask::Input(Box::new(input)), deadline);
-        // A rejection by the receiver, such as for a quarantine, can last for days. It is left to a later sweep.
-        asked.await.map(drop)
     }
 }
 

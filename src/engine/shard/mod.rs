@@ -92,7 +92,7 @@ pub(crate) use clock_repair::count_future_work;
 pub use due_calls::{CallEpoch, CallInFlight, CallsInFlight, Destination, DueCalls, OpenCircuits};
 pub use due_runs::{DueRuns, Floors};
 pub use history::EventReader;
-pub(crate) use outbox::RECEIPT_RETENTION;
+pub(crate) use outbox::{RECEIPT_RETENTION, drop_receipt};
 pub use quotas::{NoRoom, Quotas};
 pub use test_clock::{TestClock, Unbalanced};
 pub use wide_batches::WideBatches;

@@ -37,8 +37,9 @@ use bristlecone_base::memory::{Budget, Charge, Tenant};
 use bristlecone_base::prometheus::Operation;
 use bristlecone_config::DynamicConfig;
 use bristlecone_machine::{Entity, Row, needs_redelivery};
+use bristlecone_proto::entity::rejection::Cause;
 use bristlecone_proto::entity::reply::Kind as ReplyKind;
-use bristlecone_proto::entity::{DropReceipt, EntityId, Input, Origin, OutboxReply, Reply, Send, input};
+use bristlecone_proto::entity::{DropReceipt, EntityId, Input, Origin, OutboxReply, Rejection, Reply, Send, input};
 use bristlecone_proto::reply;
 use bristlecone_raft::{Epoch, Group, ReadError};
 use bristlecone_runtime::retry::RetryPolicy;
@@ -67,9 +68,7 @@ const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const QUORUM_RETRY: RetryPolicy = RetryPolicy::constant("outbox_leadership_check", Duration::from_millis(50));
 /// How long a receipt outlives its row. This is long enough for every attempt to expire on any leader's clock.
 pub(crate) const RECEIPT_RETENTION: Duration = Duration::from_secs(12);
-/// Number of attempts to delete a receipt.
-const FORGET_ATTEMPTS: u32 = 10;
-const FORGET_RETRY: RetryPolicy = RetryPolicy::constant("receipt_deletion", BACKOFF_MAX).with_attempts(FORGET_ATTEMPTS);
+const DROP_RECEIPT_RETRY: RetryPolicy = RetryPolicy::constant("receipt_deletion", BACKOFF_MAX).with_attempts(10);
 /// The pause before a reply is pushed again to the sender's full mailbox.
 const REPLY_RETRY: RetryPolicy = RetryPolicy::constant("outbox_reply", BACKOFF_MAX);
 /// The delay before the round that loads a message again, after it was spilled because it had to wait.
@@ -489,19 +488,45 @@ pub async fn deliver(mut from: Sender, delivery: Delivery) -> Option<Delivery> {
 pub async fn forget(ctx: Arc<ShardContext>, sender: EntityId, sequence: u64, target: EntityId) {
     let _charge = room::charge_receipt(&ctx.memory, &sender, &target);
     tokio::time::sleep(RECEIPT_RETENTION).await;
+
+    let deliver = |input, deadline| ctx.cluster.deliver(&target, input, deadline);
+    // Boxed, because one task per message spends most of its life in the wait above. After a failure, a sweep deletes
+    // the receipt.
+    drop(Box::pin(drop_receipt(&sender, sequence, deliver)).await);
+}
+
+/// Deletes the receipt of a message. `deliver` sends an input to the message's receiver, with a deadline.
+///
+/// A quarantine can last for days, and must not delay the deletion of other receipts. So a quarantined receiver is not
+/// an error, and keeps its receipt until a later sweep.
+///
+/// # Errors
+/// The last error of `deliver`, if ten attempts have failed. They take up to two and a half minutes.
+pub(crate) async fn drop_receipt<F>(
+    sender: &EntityId,
+    sequence: u64,
+    deliver: impl Fn(Input, Instant) -> F,
+) -> Result<(), Rejection>
+where
+    F: Future<Output = Result<Reply, Rejection>>,
+{
     let send = || {
-        let forget = DropReceipt {
+        let request = DropReceipt {
             sender: Some(sender.clone()),
             sequence,
         };
         let input = Input {
-            kind: Some(input::Kind::DropReceipt(forget)),
+            kind: Some(input::Kind::DropReceipt(request)),
             origin: None,
         };
-        ctx.cluster.deliver(&target, input, Instant::now() + ATTEMPT_TIMEOUT)
+        deliver(input, Instant::now() + ATTEMPT_TIMEOUT)
     };
-    // Boxed, because one task per message spends most of its life in the wait above.
-    drop(Box::pin(FORGET_RETRY.begin().run(send, |_| true)).await);
+    let is_quarantined = |rejection: &Rejection| rejection.cause() == Cause::Quarantined;
+    let retries = DROP_RECEIPT_RETRY.begin();
+    match retries.run(send, |rejection| !is_quarantined(rejection)).await {
+        Err(rejection) if !is_quarantined(&rejection) => Err(rejection),
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 async fn attempt(from: &mut Sender, delivery: &Delivery, sender: &EntityId) -> Stopped {

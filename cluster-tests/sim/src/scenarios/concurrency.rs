@@ -14,6 +14,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollActivityTaskQueueRequest, PollActivityTaskQueueResponse, RespondActivityTaskCompletedRequest,
     StartActivityExecutionRequest,
 };
+use bristlecone_storage::state::keys::slot_of;
 use bristlecone_storage::state::{Direction, Limit, Read, keys};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -148,6 +149,24 @@ async fn quarantine(cluster: &TestCluster, held: &Held) -> anyhow::Result<()> {
     send_to_leader(cluster, group_of(&any, &task.activity_id)?, entity, kind).await
 }
 
+/// Quarantines a workflow, as its shard would after a failure.
+pub(super) async fn quarantine_workflow(
+    cluster: &TestCluster,
+    namespace_id: &str,
+    namespace: &str,
+    workflow_id: &str,
+) -> anyhow::Result<()> {
+    let entity = EntityId::new(namespace_id, namespace, EntityKind::Workflow, workflow_id);
+    let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
+    let node = cluster.other(&[])?;
+    let view = internals(&node)?.meta.view();
+    let group_id = view.shard_of(slot).context("there is no shard")?.group_id;
+    let quarantine = Quarantine {
+        reason: "injected".into(),
+    };
+    send_to_leader(cluster, group_id, entity, input::Kind::Quarantine(quarantine)).await
+}
+
 /// Sends an input to the leader of an entity's shard, as another node would.
 pub(super) async fn send_to_leader(
     cluster: &TestCluster,
@@ -252,7 +271,7 @@ pub(super) fn namespace_id(node: &SimNode) -> anyhow::Result<String> {
 
 /// Returns the shard of a standalone activity.
 fn group_of(node: &SimNode, activity_id: &str) -> anyhow::Result<u64> {
-    let slot = keys::slot_of(&namespace_id(node)?, &EntityKind::Activity.encode(activity_id));
+    let slot = slot_of(&namespace_id(node)?, &EntityKind::Activity.encode(activity_id));
     Ok(internals(node)?
         .meta
         .view()

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use bristlecone_engine::metadata::slots;
+use bristlecone_proto::admin::ReleaseWorkflowRequest;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, RespondWorkflowTaskCompletedRequest, StartWorkflowExecutionRequest,
@@ -16,9 +17,11 @@ use bristlecone_storage::state::keys::{self, EntityRow, Key, slot_of};
 use bristlecone_storage::state::{Direction, Read};
 use tokio::time::{sleep, timeout};
 
+use super::concurrency::quarantine_workflow;
 use super::erasure::erase;
 use super::metadata::register;
 use super::{TestCluster, internals, leads, poll, until};
+use crate::nemesis::admin;
 use crate::node::SimNode;
 use crate::script;
 use crate::tenants::{Tenant, execution, timed};
@@ -71,21 +74,32 @@ pub(super) async fn after_a_sweep(cluster: &TestCluster) -> anyhow::Result<()> {
         .with_context(|| format!("violated: erasure: receipts are left: {:?}", count_all()))?
 }
 
-/// Checks that an erasure does not wait for the periodic sweep.
+/// Checks that an erasure does not wait for the periodic sweep, and that a quarantine delays only its own receipt.
 pub(super) async fn before_an_erasure(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [from, to, other]) = cluster.roles().await?;
     let tenant = register(cluster, &from).await?;
-    let (sender, _) = signal_without_reply(cluster, &tenant, &from, &to).await?;
+    let (sender, receiver) = signal_without_reply(cluster, &tenant, &from, &to).await?;
     leak_receipt(cluster, &tenant, &sender, [&from, &to, &other]).await?;
+    let erase_and_expect = async |erasure_id, expected| {
+        until("all members to erase", async || {
+            let response = erase(cluster, &from, erasure_id).await;
+            response.is_some_and(|response| response.finished.len() == 3)
+        })
+        .await?;
+        let left = [&from, &to, &other].map(|node| receipts(node));
+        ensure!(left == [expected; 3], "violated: erasure: {left:?} receipts are left");
+        Ok(())
+    };
 
-    until("all members to erase", async || {
-        let response = erase(cluster, &from, 1).await;
-        response.is_some_and(|response| response.finished.len() == 3)
-    })
-    .await?;
-    let left = [&from, &to, &other].map(|node| receipts(node));
-    ensure!(left == [0; 3], "violated: erasure: receipts are left: {left:?}");
-    Ok(())
+    quarantine_workflow(cluster, &tenant.id, &tenant.name, &receiver).await?;
+    erase_and_expect(1, 1).await?;
+
+    let release = ReleaseWorkflowRequest {
+        namespace: tenant.name.clone(),
+        workflow_id: receiver,
+    };
+    admin(&cluster.world, &from).release_workflow(release).await?;
+    erase_and_expect(2, 0).await
 }
 
 /// Makes a workflow on `from` signal one on `to`, and cuts the way of the reply. Returns both workflow ids.

@@ -6,22 +6,19 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_engine::metadata::META_GROUP;
-use bristlecone_proto::EntityKind;
 use bristlecone_proto::admin::{ReleaseWorkflowRequest, SetConcurrencyLimitRequest};
-use bristlecone_proto::entity::{EntityId, Quarantine, input};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollWorkflowTaskQueueRequest, RespondWorkflowTaskCompletedRequest, SignalWorkflowExecutionRequest,
     StartWorkflowExecutionRequest,
 };
-use bristlecone_storage::state::keys::slot_of;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::concurrency::{namespace_id, send_to_leader};
+use super::concurrency::{namespace_id, quarantine_workflow};
 use super::restore::{FAULTS, first_point};
 use super::splits::{split, widest};
 use super::{TestCluster, internals, until};
@@ -100,23 +97,7 @@ pub(super) async fn across_changes(cluster: &TestCluster) -> anyhow::Result<()> 
 async fn quarantine_and_release(cluster: &TestCluster, running: &Running) -> anyhow::Result<()> {
     let node = cluster.other(&[])?;
     let workflow_id = running.lock().first().context("nothing runs")?.clone();
-    let entity = EntityId::new(&namespace_id(&node)?, NAMESPACE, EntityKind::Workflow, &workflow_id);
-    let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
-    let group_id = internals(&node)?
-        .meta
-        .view()
-        .shard_of(slot)
-        .context("there is no shard")?
-        .group_id;
-    send_to_leader(
-        cluster,
-        group_id,
-        entity,
-        input::Kind::Quarantine(Quarantine {
-            reason: "injected".into(),
-        }),
-    )
-    .await?;
+    quarantine_workflow(cluster, &namespace_id(&node)?, NAMESPACE, &workflow_id).await?;
     until("another workflow", async || running.lock().len() > MAX)
         .await
         .context("violated: workflow-limits")?;
