@@ -88,7 +88,8 @@ async def test_one_node_is_secured_restored_and_grown(tmp_path):
         assert str(secrets / "ca.crt") in first.process.output()
         assert (secrets / "admin-key").read_text().strip() not in first.process.output()
         assert "survives: no failure" in await until(lambda: first.cli("cluster", "health"))
-        anonymous = {"TEMPORAL_ADDRESS": first.address, "TEMPORAL_TLS_SERVER_CA_CERT_PATH": str(secrets / "ca.crt")}
+        # With a TLS setting of its own, a command still finds the node, but does not borrow its key.
+        anonymous = first.own | {"TEMPORAL_TLS_SERVER_CA_CERT_PATH": str(secrets / "ca.crt")}
         assert "permission denied" in first.cli("cluster", "status", variables=anonymous, succeeds=False)
 
         client = await connect(first, secrets)
@@ -136,3 +137,15 @@ async def test_one_node_is_secured_restored_and_grown(tmp_path):
                 handle = client.get_workflow_handle(name)
                 await handle.signal(Approval.approve)
                 assert await handle.result() == name
+
+        # Health checks of a node without a quorum do not fill its audit log with denials.
+        processes.enter_context(first.start())
+        await first.wait_ready()
+        audit_log = first.directory / "data/audit.log"
+        recorded = audit_log.read_text()
+        for node in others:
+            node.process.close()
+        await until(lambda: "not ready" in first.cli("ready", succeeds=False), "the node is not ready")
+        first.cli("cluster", "status", variables=anonymous, succeeds=False)
+        denials = await until(lambda: audit_log.read_text().removeprefix(recorded), "the last denial is recorded")
+        assert denials.count("denied") == 1, denials

@@ -123,6 +123,19 @@ def test_a_restore_by_root_leaves_directories_that_the_service_can_use(service):
         service.stop(node)
 
 
+@pytest.mark.parametrize(("group", "mode"), [(0, "700"), (USER, "770")])
+def test_doctor_reports_the_mode_of_a_volume_only_if_it_is_the_users_own(service, group, mode):
+    os.chown(service.data, USER, group)
+    service.data.chmod(0o770)
+    with service.start("--bootstrap") as node:
+        assert service.status_at("READY=1") == "serving"
+        report = subprocess.run(
+            [PROGRAM, "doctor", "--output=json", "--address", service.address], capture_output=True, text=True, timeout=TIMEOUT
+        )
+        assert f"mode {mode}" in report.stdout, report.stderr
+        service.stop(node)
+
+
 def test_a_node_that_waits_for_others_does_not_block_the_boot(service):
     with service.start() as node:
         assert "belongs to no cluster yet" in service.status_at("READY=1")

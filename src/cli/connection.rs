@@ -3,8 +3,8 @@
 //! # Contract
 //! Flags, environment variables and profiles have the same names and meaning as in the Temporal CLI. Flags override the
 //! environment, and the environment overrides the profile. An API key or any TLS setting turns TLS on, unless it is
-//! explicitly turned off. Without a profile and without TLS settings, a command that calls the node on its own machine
-//! uses that node's address, CA and admin key (`local_node.rs`).
+//! explicitly turned off. Without a profile, the default address is that of the node on the command's own machine
+//! (`local_node.rs`). A command that calls that node without TLS settings also uses its CA and its admin key.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -229,15 +229,23 @@ impl ConnectionFlags {
         Ok((address, connector))
     }
 
-    /// Returns a profile for the node on this machine, or an empty one if the flags are meant for another server.
+    /// Returns a profile for the node on this machine, or an empty one if `addresses` name another server.
     fn local_profile(&self, addresses: &[String]) -> anyhow::Result<Profile> {
         let Some(node) = LocalNode::find() else {
             return Ok(Profile::default());
         };
-        if self.has_tls_setting() || !addresses.iter().all(|address| node.is_at(address)) {
+        if !addresses.iter().all(|address| node.is_at(address)) {
             return Ok(Profile::default());
         }
 
+        let mut profile = Profile {
+            address: Some(node.address.to_string()),
+            ..Profile::default()
+        };
+        // The admin key is sent only to a server that the node's own CA vouches for, or to a node without TLS.
+        if self.has_tls_setting() {
+            return Ok(profile);
+        }
         let tls = match &node.tls {
             LocalTls::Off => ProfileTls {
                 disabled: true,
@@ -247,14 +255,9 @@ impl ConnectionFlags {
                 server_ca_cert_path: Some(path.clone()),
                 ..ProfileTls::default()
             },
-            // The key must not be sent to a server that cannot be verified.
-            LocalTls::External => return Ok(Profile::default()),
+            LocalTls::External => return Ok(profile),
         };
-        let mut profile = Profile {
-            address: Some(node.address.to_string()),
-            tls: Some(tls),
-            ..Profile::default()
-        };
+        profile.tls = Some(tls);
         if self.api_key.is_none() && self.api_key_file.is_none() {
             profile.api_key = node.admin_keys()?.as_deref().and_then(first_key);
         }
