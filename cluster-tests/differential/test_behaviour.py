@@ -115,8 +115,8 @@ async def test_activity_details_for_an_sdk_that_cannot_ask(s):
     async with grpc.aio.insecure_channel(s.server.address) as channel:
         describe = WorkflowServiceStub(channel).DescribeActivityExecution
         info = (await describe(request, metadata=headers, timeout=WAIT_TIMEOUT)).info
-    s.note("DescribeActivityExecution", info.heartbeat_details, "heartbeat")
-    s.note("DescribeActivityExecution", info.last_failure, "failure")
+    s.note("DescribeActivityExecution", info.heartbeat_details, "old SDK")
+    s.note("DescribeActivityExecution", info.last_failure, "old SDK")
 
 
 @compared

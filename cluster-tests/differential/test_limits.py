@@ -33,6 +33,13 @@ from test_workflows import update_messages
 KEYS = Path(__file__).parents[2] / "src" / "config" / "keys.rs"
 HEADER = "bristlecone-setting"
 NEXUS = "component.nexusoperations.limit"
+# The messages that Bristlecone keeps from Temporal 1.31, and the subject of the message that 1.32 has in some calls.
+REWORDED = {
+    "WorkflowId length exceeds limit.": "WorkflowId",
+    "WorkflowType length exceeds limit.": "workflow type name",
+    "RequestId length exceeds limit.": "Request ID",
+    "SignalName length exceeds limit.": "signal name",
+}
 ATTRIBUTES = {"A": "Text", "B": "Text", "C": "Text", "D": "Keyword"}
 
 # Small, but large enough for Temporal's own workflows, which manage deployments and batch jobs.
@@ -262,6 +269,13 @@ def limited(tmp_path_factory):
         yield pair
 
 
+def are_equal(path, ours, theirs):
+    """Compares a field exactly, except for a message that Temporal 1.32 has reworded."""
+    if IS_NEWER and path.endswith("message") and ours and theirs and ours.strip('"') in REWORDED:
+        return REWORDED[ours.strip('"')] + " exceeds maximum allowed length" in theirs or ours == theirs
+    return ours == theirs
+
+
 async def run(pair, name, script, keys):
     servers, log = pair
 
@@ -280,7 +294,7 @@ async def run(pair, name, script, keys):
         f"call {number}, {call}, {path}: {our_fields.get(path)!r:.600} | {their_fields.get(path)!r:.600}"
         for number, ((call, our_fields), (_, their_fields)) in enumerate(pairs)
         for path in our_fields | their_fields
-        if our_fields.get(path) != their_fields.get(path)
+        if not are_equal(path, our_fields.get(path), their_fields.get(path))
     ]
     # A difference usually explains why a script could not continue, so it is reported first.
     if differences:
@@ -814,8 +828,11 @@ async def test_limits_of_the_newer_release(s):
     await workflow.decide()
     fields = update_fields(workflow, "u", "ACCEPTED")
     fields["request"] |= {"request_id": "u", "completion_callbacks": [callback("a"), callback("b")]}
-    with s.exceeding("system.maxCallbacksPerUpdateID"):
-        await s.call("UpdateWorkflowExecution", **fields)
+    # Temporal admits this update, and checks its callbacks only when a worker accepts it.
+    if s.server.name == "bristlecone":
+        rejection = await s.send("UpdateWorkflowExecution", **fields)
+        assert rejection.message == 'cannot attach more than 1 callbacks to update "u" (0 callbacks already attached)'
+        assert rejection.setting == "system.maxCallbacksPerUpdateID"
 
     await s.commands("history.workflowTaskCompletionBufferSizeLimit", marker(2000), intermediate_page=True)
 
@@ -870,6 +887,10 @@ async def test_rates(keys, tmp_path):
         await flood(s, "starts", "Too many", 1, "StartWorkflowExecution", **start)
         await flood(s, "polls", "poller", 2, "PollActivityTaskQueue", task_queue={"name": "q"})
         await flood(s, "deployments", "Read API", 2, "DescribeWorkerDeployment", deployment_name="d")
+        if s.server.name == "temporal" and not IS_NEWER:
+            _, fields = s.outcomes[-1]
+            # Only Temporal 1.32 names the scope of this limit.
+            fields["error.ResourceExhaustedFailure.scope"] = "RESOURCE_EXHAUSTED_SCOPE_NAMESPACE"
         await flood(s, "visibility", "namespace rate", 4, "CountWorkflowExecutions")
         await flood(s, "changes", "namespace rate", 4, "UpdateNamespace")
         await flood(s, "namespace", "namespace rate", 25, "DescribeWorkflowExecution", execution={"workflow_id": "w"})

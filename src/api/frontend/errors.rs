@@ -98,7 +98,7 @@ pub fn deployment_read_rate_exceeded(namespace: &str) -> Rejection {
         "frontend.globalNamespaceWorkerDeploymentReadRPS",
         format!("Worker Deployment Read API rate limit exceeded for namespace {namespace:?}"),
     );
-    rate_exceeded(ResourceExhaustedScope::Unspecified, message)
+    rate_exceeded(ResourceExhaustedScope::Namespace, message)
 }
 
 fn rate_exceeded(scope: ResourceExhaustedScope, message: ErrorMessage) -> Rejection {
