@@ -98,12 +98,16 @@ class Visitor:
                 # If the application stays where it is, the next attempt needs the time to load the page.
                 expect(self.page).not_to_have_url(previous, timeout=TIMEOUT * 1000 / 4)
             else:
-                self.pending.clear()
-                self.page.goto(path)
+                self.restart(path)
             self.sees(text, timeout=TIMEOUT * 1000 / 2)
             return True
 
         eventually(load, f"{path} to show {text!r}")
+
+    def restart(self, path):
+        """Loads the application again, at `path`."""
+        self.pending.clear()
+        self.page.goto(path)
 
     def sees(self, text, **options):
         expect(self.page.get_by_text(text).locator("visible=true").first).to_be_visible(**options)
@@ -322,7 +326,8 @@ def test_create_edit_and_delete_a_nexus_endpoint(ui):
     ui.page.get_by_test_id("task-queue").fill("first")
     ui.submit("nexus-form-submit-button")
     ui.open("/nexus", "payments")
-    ui.page.get_by_role("link", name="payments").click()
+    # The list navigates to itself 350 ms after it has appeared, which would cancel a click on its link.
+    ui.restart(ui.page.get_by_role("link", name="payments").get_attribute("href"))
     ui.page.locator("a[href$='/edit']:visible").click()
     ui.page.get_by_test_id("task-queue").fill("second")
     ui.submit("nexus-form-submit-button")

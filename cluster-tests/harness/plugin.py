@@ -98,6 +98,8 @@ def _tier(item):
 
 
 def _is_selected(item, tiers, share):
+    if item.get_closest_marker("not_newer") and NEWER_SERVER:
+        return False
     if item.get_closest_marker("newer"):
         return "long" in tiers and bool(NEWER_SERVER)
     if item.get_closest_marker("older"):

@@ -5,6 +5,7 @@ import json
 import time
 from datetime import timedelta
 
+import pytest
 from temporalio import activity as sdk_activity
 from temporalio import workflow
 from temporalio.worker import Worker
@@ -72,6 +73,16 @@ def inherited(cluster, namespace):
     return {row["key"]: row for row in listed}
 
 
+@pytest.mark.newer
+async def test_a_namespace_from_the_newer_release_still_starts_activities_eagerly(cluster, temporal, namespace):
+    assert await starts_eagerly(Calls(await temporal.connect(namespace)))
+    migrate = Migration(cluster, temporal, namespace)
+    await migrate.start("--wait")
+    assert EAGER not in (await migrate("cutover", *PATIENT, "--watch-for=0s"))["inherited_defaults"]
+    assert await starts_eagerly(Calls(await cluster.connect(namespace)))
+
+
+@pytest.mark.not_newer
 async def test_a_namespace_keeps_its_defaults_until_they_are_configured_or_dropped(cluster, temporal, namespace):
     migrate, old = Migration(cluster, temporal, namespace), Calls(await temporal.connect(namespace))
     # A busy machine only makes the time longer.

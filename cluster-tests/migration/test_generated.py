@@ -12,12 +12,14 @@ from contextlib import suppress
 import grpc
 import pytest
 
+from calls import CROSS_NAMESPACE, OPTIONAL_FEATURES
 from damage import Entities
 from generated_players import CronPlayer, player
 from generated_programs import Application
 from generator import Damage, Neighbors, Stage, families, surroundings
 from harness import TIMEOUT, unique
 from harness.proxy import proxy
+from servers import temporal_server
 from test_blockers import ALLOW, blockers
 from test_lifecycle import PATIENT, Migration
 from test_source import plan
@@ -33,8 +35,10 @@ async def test_a_few_seeds_end_as_their_twins(three_nodes, temporal):
 
 @pytest.mark.long(rotates=False)
 @pytest.mark.parametrize("first", range(0, CAMPAIGN_SEEDS, BATCH_SEEDS), ids="from_{:03}".format)
-async def test_campaign(three_nodes, temporal, first):
-    await Batch(three_nodes, temporal, range(first, first + BATCH_SEEDS)).run()
+async def test_campaign(three_nodes, first):
+    # A shared Temporal would collect more than the 100 namespaces in which a plan looks for the sender of a signal.
+    with temporal_server(settings=OPTIONAL_FEATURES | {CROSS_NAMESPACE: True}) as temporal:
+        await Batch(three_nodes, temporal, range(first, first + BATCH_SEEDS)).run()
 
 
 class Twin:

@@ -254,8 +254,10 @@ async def test_the_plan_warns_of_changes_and_the_namespace_keeps_defaults(releas
     new = await move(older, cluster, namespace, [])
     assert inherited(cluster, namespace).keys() == {key for key, kept in is_kept.items() if kept} >= {EAGER}
     assert not await starts_eagerly(new)
-    started = await new.start("asks", request_eager_execution=True)
-    assert started.HasField("eager_workflow_task") == (release.minor >= 29)
+    # The SDK's client would clear the flag, because it has no worker that could take the task.
+    fields = {"workflowId": "asks", "workflowType": {"name": "Order"}, "taskQueue": {"name": "asks"}}
+    started = cluster.rpc("StartWorkflowExecution", namespace=namespace, requestEagerExecution=True, **fields)
+    assert ("eagerWorkflowTask" in started) == (release.minor >= 29)
 
 
 async def test_signals_from_another_namespace_are_told_from_its_own(release, older, cluster):
