@@ -21,7 +21,7 @@ use super::executor::Executor;
 use super::lookup::Lookup;
 use super::meter::{Meter, RECORD_COST, SEEK_COST};
 use super::page::Page;
-use super::ranges::Ranges;
+use super::ranges::{Ranges, Strategy};
 use super::{SearchError, visit};
 
 /// One slot of this many is sampled, but at least one and at most [`SAMPLED_SLOTS_MAX`].
@@ -43,8 +43,7 @@ const LARGE: u64 = u64::MAX;
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Cover {
     pub accesses: Vec<Access>,
-    /// Whether it is from [`bristlecone_query::Filter::accesses_in_order`].
-    pub is_in_order: bool,
+    pub strategy: Strategy,
 }
 
 /// A cover that is ready to be scanned in many slots.
@@ -73,7 +72,7 @@ impl Executor<'_, '_> {
     }
 
     pub(super) fn prepare(&mut self, cover: Cover) -> Prepared {
-        self.ranges.is_in_order = cover.is_in_order;
+        self.ranges.strategy = cover.strategy;
         let lookup = Lookup::new(&self.ranges, &self.query.namespace_id, &cover.accesses);
         Prepared { cover, lookup }
     }
@@ -133,15 +132,16 @@ impl Executor<'_, '_> {
 
     /// Returns the covers that are worth trying for a list, the sorted ones first. `sizes` has the size of each test.
     pub(super) fn covers_for_list(&mut self, sizes: &[u64]) -> Vec<Cover> {
-        self.ranges.is_in_order = false;
+        self.ranges.strategy = Strategy::EachValue;
         let in_order = self.filter.accesses_in_order(self.query.index_version);
+        let smallest = self.smallest_cover(sizes, &|_| true);
         let alternatives = [
             self.smallest_cover(sizes, &|ranges| self.ranges.are_sorted(ranges)),
             in_order.map(|accesses| Cover {
                 accesses,
-                is_in_order: true,
+                strategy: Strategy::InOrder,
             }),
-            self.smallest_cover(sizes, &|_| true),
+            smallest.clone(),
         ];
 
         let mut covers = Vec::new();
@@ -149,6 +149,14 @@ impl Executor<'_, '_> {
             if !covers.contains(&cover) {
                 covers.push(cover);
             }
+        }
+        if self.ranges.is_sorted_by_time()
+            && let Some(Cover { accesses, .. }) = smallest
+        {
+            covers.push(Cover {
+                accesses,
+                strategy: Strategy::WholeValues,
+            });
         }
         covers
     }
@@ -180,7 +188,7 @@ impl Executor<'_, '_> {
         budget: u64,
         cursor: &mut dyn Cursor,
     ) -> Result<bool, SearchError> {
-        self.ranges.is_in_order = false;
+        self.ranges.strategy = Strategy::EachValue;
         let needs_records = self.filter_by_index.tests.need_records();
         for (size, accesses) in sizes.iter_mut().zip(self.filter_by_index.tests.accesses()) {
             let (LARGE, Some(accesses)) = (*size, accesses) else {
@@ -243,7 +251,7 @@ impl Cover {
     fn unordered(accesses: Vec<Access>) -> Self {
         Self {
             accesses,
-            is_in_order: false,
+            strategy: Strategy::EachValue,
         }
     }
 

@@ -141,7 +141,7 @@ impl<'a, 's> Executor<'a, 's> {
     pub fn search_slot(&mut self, slot: Slot, cover: &Prepared, cursor: &mut dyn Cursor) -> Result<(), SearchError> {
         let Prepared { cover, lookup } = cover;
         let accesses = lookup.in_slot(&cover.accesses, slot, cursor, self.meter)?;
-        self.ranges.is_in_order = cover.is_in_order;
+        self.ranges.strategy = cover.strategy;
         self.seen = may_repeat(&accesses).then(BTreeSet::new);
         self.chunk.clear();
         self.chunk_bytes = 0;

@@ -36,8 +36,20 @@ pub(super) struct Ranges<'a> {
     after: &'a [u8],
     bounds: Bounds,
     pub unserved: &'a Unserved,
-    /// Whether the cover is from [`Filter::accesses_in_order`].
-    pub is_in_order: bool,
+    /// That of the cover which is being scanned.
+    pub strategy: Strategy,
+}
+
+/// How the scan of a cover makes use of the requested order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Strategy {
+    /// The cover is from [`Filter::accesses_in_order`].
+    InOrder,
+    /// The rows of each value are scanned in the requested order if the index has it. For an order by time, that takes
+    /// one range for the open runs and one for the closed runs.
+    EachValue,
+    /// For an order by time, all rows of a value are read as one range. If they are few, that saves a seek in each slot.
+    WholeValues,
 }
 
 /// One range to scan.
@@ -122,7 +134,7 @@ impl<'a> Ranges<'a> {
             after: &list.after,
             bounds: Bounds::of(filter.condition.as_ref()),
             unserved: &filter.unserved,
-            is_in_order: false,
+            strategy: Strategy::EachValue,
         }
     }
 
@@ -249,6 +261,15 @@ impl<'a> Ranges<'a> {
         }
     }
 
+    /// Returns whether the results are sorted by the start time or the close time.
+    pub fn is_sorted_by_time(&self) -> bool {
+        self.is_sorted_by("StartTime") || self.is_sorted_by("CloseTime")
+    }
+
+    fn is_in_order(&self) -> bool {
+        self.strategy == Strategy::InOrder
+    }
+
     fn is_sorted_by(&self, name: &str) -> bool {
         self.first.is_some_and(|sort| sort.attribute.name == name)
     }
@@ -267,8 +288,8 @@ impl<'a> Ranges<'a> {
             None => Lead::Fixed(Vec::new()),
             Some("StartTime") => Lead::Start,
             Some("CloseTime") => Lead::Close,
-            Some("ExecutionTime") if self.is_in_order && value.is_none() => Lead::Start,
-            Some(_) if self.is_in_order && value.is_none_or(is_exact) => Lead::Fixed(self.key_of(value)),
+            Some("ExecutionTime") if self.is_in_order() && value.is_none() => Lead::Start,
+            Some(_) if self.is_in_order() && value.is_none_or(is_exact) => Lead::Fixed(self.key_of(value)),
             Some(_) => Lead::Unknown,
         }
     }
@@ -319,8 +340,9 @@ impl<'a> Ranges<'a> {
             walk,
             lead: lead.clone(),
         };
+        let follows_order = self.strategy != Strategy::WholeValues;
         let parts = match (&lead, open, closed) {
-            (Lead::Start, ..) => {
+            (Lead::Start, ..) if follows_order => {
                 let walk = if self.is_descending() {
                     Walk::ByLatestStart
                 } else {
@@ -333,7 +355,7 @@ impl<'a> Ranges<'a> {
                 });
                 [open.map(|times| by_time(started(self.times_left(times)))), closed]
             }
-            (Lead::Close, ..) => {
+            (Lead::Close, ..) if follows_order => {
                 let open = open.map(|times| with_lead(&Lead::Fixed(self.key_of(None)), started(times)));
                 [closed.map(|times| by_time(ended(self.times_left(times)))), open]
             }
@@ -352,7 +374,7 @@ impl<'a> Ranges<'a> {
         if let Some(value) = probed_value(probe) {
             let lead = match probe {
                 IndexProbe::Is(_) => self.lead_of_value(Some(&value)),
-                IndexProbe::Several if self.is_in_order => Lead::Unknown,
+                IndexProbe::Several if self.is_in_order() => Lead::Unknown,
                 _ => self.lead_of_value(None),
             };
             let indexed = Indexed {
@@ -376,7 +398,7 @@ impl<'a> Ranges<'a> {
         }
 
         let ranges = ranges.into_iter();
-        if self.is_in_order {
+        if self.is_in_order() {
             let of = |value: &IndexValue<'_>| keys::index_of(slot, namespace_id, attribute, value);
             ranges.filter_map(|range| self.by_value(range, of)).collect()
         } else {
@@ -440,7 +462,7 @@ impl<'a> Ranges<'a> {
         let mut ranges = Vec::new();
         if let Some((first, last)) = uuids_starting_with(prefix) {
             let mut uuids = KeyRange::new(key(first), KeyRange::one(key(last)).end);
-            if self.is_in_order
+            if self.is_in_order()
                 && let Some(IndexValue::Keyword { value }) = self.first.and_then(|sort| sort.value_in(self.after))
                 && let shown @ Id::Uuid(_) = Id::new(&value)
             {
@@ -456,7 +478,7 @@ impl<'a> Ranges<'a> {
         let all = keys::visibility(slot, self.namespace_id);
         ranges.push(KeyRange::new(key(Id::Other("".into())), all.end));
 
-        if !self.is_in_order {
+        if !self.is_in_order() {
             return ranges.into_iter().map(Rows::unsorted).collect();
         }
         let walk = Walk::ByLead(if self.is_descending() {

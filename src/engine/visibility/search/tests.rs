@@ -819,7 +819,7 @@ fn a_long_value_list_costs_in_proportion_to_stored_rows() {
                 .expect("a test with ranges");
             let cover = Cover {
                 accesses: listed.to_vec(),
-                is_in_order: false,
+                strategy: ranges::Strategy::EachValue,
             };
             executor.prepare(cover)
         }));

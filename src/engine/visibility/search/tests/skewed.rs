@@ -211,6 +211,19 @@ fn rare_matches_cost_no_more_to_list_than_to_count() {
 }
 
 #[test]
+fn an_order_by_time_adds_no_seek_for_a_rare_value() {
+    let scan_cost = |order: &str| {
+        let filter = Filter::parse(&format!("Color = 'unused' {order}"), &custom()).expect("a valid query");
+        let list = list(&filter, PAGE_SIZE, Bytes::new(), false);
+        let (cover, _) = chosen_cover(&*STORE, &filter, &list);
+        run_cover(&*STORE, &filter, &list, Some(&cover)).1.cost
+    };
+    for order in ["ORDER BY StartTime", "ORDER BY StartTime DESC", "ORDER BY CloseTime"] {
+        assert_eq!(scan_cost(order), scan_cost(""), "{order}");
+    }
+}
+
+#[test]
 fn a_list_subtracts_an_index_of_many_values_only_once() {
     let query = "Size IS NULL";
     let (count, page) = check_answers(query);
