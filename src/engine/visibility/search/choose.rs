@@ -188,7 +188,8 @@ impl Executor<'_, '_> {
         budget: u64,
         cursor: &mut dyn Cursor,
     ) -> Result<bool, SearchError> {
-        self.ranges.strategy = Strategy::EachValue;
+        // The seeks of separate ranges would make a rare value look larger than a range of many values.
+        self.ranges.strategy = Strategy::WholeValues;
         let needs_records = self.filter_by_index.tests.need_records();
         for (size, accesses) in sizes.iter_mut().zip(self.filter_by_index.tests.accesses()) {
             let (LARGE, Some(accesses)) = (*size, accesses) else {

@@ -213,7 +213,8 @@ fn rare_matches_cost_no_more_to_list_than_to_count() {
 #[test]
 fn an_order_by_time_adds_no_seek_for_a_rare_value() {
     let scan_cost = |order: &str| {
-        let filter = Filter::parse(&format!("Color = 'unused' {order}"), &custom()).expect("a valid query");
+        let query = format!("Color = 'unused' AND Size < 500 {order}");
+        let filter = Filter::parse(&query, &custom()).expect("a valid query");
         let list = list(&filter, PAGE_SIZE, Bytes::new(), false);
         let (cover, _) = chosen_cover(&*STORE, &filter, &list);
         run_cover(&*STORE, &filter, &list, Some(&cover)).1.cost
