@@ -129,9 +129,8 @@ def test_doctor_reports_the_mode_of_a_volume_only_if_it_is_the_users_own(service
     service.data.chmod(0o770)
     with service.start("--bootstrap") as node:
         assert service.status_at("READY=1") == "serving"
-        report = subprocess.run(
-            [PROGRAM, "doctor", "--output=json", "--address", service.address], capture_output=True, text=True, timeout=TIMEOUT
-        )
+        command = [PROGRAM, "doctor", "--output=json", "--address", service.address]
+        report = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
         assert f"mode {mode}" in report.stdout, report.stderr
         service.stop(node)
 
