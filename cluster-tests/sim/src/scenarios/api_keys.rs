@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{TestCluster, WAIT_TIMEOUT, internals, until};
 use crate::node::SimNode;
+use crate::options::Options;
 use crate::wire::Wire;
 
 const KEY_ID: &str = "0123456789abcdef";
@@ -42,7 +43,14 @@ pub(super) async fn created_behind_a_partition(cluster: &TestCluster) -> anyhow:
 
 /// Checks that a node which missed a revocation stops accepting the key in time, and does not accept it again after a
 /// restart or after it has caught up from a snapshot.
-pub(super) async fn revoked_behind_a_partition(cluster: &TestCluster) -> anyhow::Result<()> {
+pub(super) async fn revoked_behind_a_partition(seed: u64) -> anyhow::Result<()> {
+    // Otherwise the leader would keep the revocation in its log for the absent node, which then needs no snapshot.
+    let options = Options {
+        shards: 1,
+        keep_log_kib: 0,
+        ..Options::draw(seed)
+    };
+    let cluster = &TestCluster::with_options(options).await?;
     let (_, [other, leader, lagging]) = cluster.roles().await?;
     create(cluster, &other).await?;
     let mapper = mapper_on(&lagging).await?;

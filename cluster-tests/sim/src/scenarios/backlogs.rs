@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_proto::admin::TransferLeaderRequest;
-use bristlecone_proto::entity::{EntityId, Quarantine, input};
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     DescribeWorkflowExecutionRequest, GetWorkflowExecutionHistoryRequest, PollActivityTaskQueueRequest,
@@ -17,8 +17,8 @@ use bristlecone_storage::state::keys::slot_of;
 use tokio::time::sleep;
 use tonic::Code;
 
-use super::concurrency::send_to_leader;
 use super::metadata::register;
+use super::quarantine::{quarantine, release};
 use super::{TestCluster, complete_task, internals, poll, until};
 use crate::nemesis::admin;
 use crate::node::SimNode;
@@ -85,10 +85,7 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     let entity = |id| EntityId::new(&tenant.id, &tenant.name, EntityKind::Workflow, id);
     for id in ["receiver", "dead end"] {
         api.start_workflow_execution(tenant.start(id)).await?;
-        let quarantine = input::Kind::Quarantine(Quarantine {
-            reason: "injected".into(),
-        });
-        send_to_leader(cluster, shard, entity(id), quarantine).await?;
+        quarantine(cluster, entity(id)).await?;
     }
     let mut fillers: Vec<String> = (0..=FILLERS).map(|number| number.to_string()).collect();
     fillers.sort_by_key(|id| slot_of(&tenant.id, id));
@@ -129,13 +126,7 @@ pub(super) async fn long_outbox(cluster: &TestCluster) -> anyhow::Result<()> {
     api.describe_workflow_execution(timed(DescribeWorkflowExecutionRequest { namespace, execution }))
         .await?;
     // From now on the receiver takes whichever message comes first, and the new leader has not read the older one yet.
-    send_to_leader(
-        cluster,
-        shard,
-        entity("receiver"),
-        input::Kind::Release(Default::default()),
-    )
-    .await?;
+    release(cluster, entity("receiver")).await?;
     let commands = vec![script::signal("receiver", "second")];
     let completion = RespondWorkflowTaskCompletedRequest {
         task_token,

@@ -7,8 +7,7 @@ use anyhow::{Context, ensure};
 use bristlecone_engine::matching::LimitedQueue;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::admin::SetConcurrencyLimitRequest;
-use bristlecone_proto::entity::{EntityId, Input, Quarantine, input};
-use bristlecone_proto::node::{EntityCall, request};
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::temporal::api::common::v1::ActivityType;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollActivityTaskQueueRequest, PollActivityTaskQueueResponse, RespondActivityTaskCompletedRequest,
@@ -19,6 +18,7 @@ use bristlecone_storage::state::{Direction, Limit, Read, keys};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::quarantine::quarantine;
 use super::splits::split;
 use super::{TestCluster, internals, leads, until};
 use crate::invariants::concurrency as invariant;
@@ -90,7 +90,7 @@ pub(super) async fn across_failovers(cluster: &TestCluster) -> anyhow::Result<()
     watch.abort();
 
     changes_apply(cluster, &third, &held).await?;
-    quarantine(cluster, &held).await?;
+    quarantine_attempt(cluster, &held).await?;
     expect(&held, 1, "a quarantine").await?;
     set(cluster, &third, 0).await?;
     complete_all(cluster, &third, &held).await;
@@ -139,58 +139,11 @@ async fn changes_apply(cluster: &TestCluster, node: &Arc<SimNode>, held: &Held) 
 }
 
 /// Quarantines the activity of a running attempt, and forgets the attempt.
-async fn quarantine(cluster: &TestCluster, held: &Held) -> anyhow::Result<()> {
+async fn quarantine_attempt(cluster: &TestCluster, held: &Held) -> anyhow::Result<()> {
     let task = held.lock().pop().context("no attempt is running")?;
     let any = cluster.other(&[])?;
     let entity = EntityId::new(&namespace_id(&any)?, NAMESPACE, EntityKind::Activity, &task.activity_id);
-    let kind = input::Kind::Quarantine(Quarantine {
-        reason: "injected".into(),
-    });
-    send_to_leader(cluster, group_of(&any, &task.activity_id)?, entity, kind).await
-}
-
-/// Quarantines a workflow, as its shard would after a failure.
-pub(super) async fn quarantine_workflow(
-    cluster: &TestCluster,
-    namespace_id: &str,
-    namespace: &str,
-    workflow_id: &str,
-) -> anyhow::Result<()> {
-    let entity = EntityId::new(namespace_id, namespace, EntityKind::Workflow, workflow_id);
-    let slot = slot_of(&entity.namespace_id, &entity.encoded_id);
-    let node = cluster.other(&[])?;
-    let view = internals(&node)?.meta.view();
-    let group_id = view.shard_of(slot).context("there is no shard")?.group_id;
-    let quarantine = Quarantine {
-        reason: "injected".into(),
-    };
-    send_to_leader(cluster, group_id, entity, input::Kind::Quarantine(quarantine)).await
-}
-
-/// Sends an input to the leader of an entity's shard, as another node would.
-pub(super) async fn send_to_leader(
-    cluster: &TestCluster,
-    group_id: u64,
-    entity: EntityId,
-    kind: input::Kind,
-) -> anyhow::Result<()> {
-    let leader = cluster.leader(group_id)?;
-    let input = Input {
-        kind: Some(kind),
-        origin: None,
-    };
-    let call = EntityCall {
-        entity: Some(entity),
-        input: Some(input),
-        group_id,
-        generation: 0,
-    };
-    let peers = internals(&*cluster.other(&[&leader])?)?.peers;
-    let id = leader.id().context("the node has no id")?;
-    peers
-        .ask(id, request::Kind::Entity(call.into()), Instant::now() + QUIET_TIME)
-        .await?;
-    Ok(())
+    quarantine(cluster, entity).await
 }
 
 fn has_owner_rows(node: &SimNode) -> bool {

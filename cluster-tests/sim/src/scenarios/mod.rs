@@ -37,6 +37,7 @@ mod moves;
 mod nexus;
 mod one_activity;
 mod one_way_link;
+mod quarantine;
 mod recovery;
 mod redelivery;
 mod refusals;
@@ -401,9 +402,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "key-created-behind-partition" => {
                 api_keys::created_behind_a_partition(&TestCluster::new(seed, 1).await?).await
             }
-            "key-revoked-behind-partition" => {
-                api_keys::revoked_behind_a_partition(&TestCluster::new(seed, 1).await?).await
-            }
+            "key-revoked-behind-partition" => api_keys::revoked_behind_a_partition(seed).await,
             "key-created-again" => api_keys::created_again_after_revocation(&TestCluster::new(seed, 1).await?).await,
             "upgrade-with-absent-member" => {
                 let options = Options {

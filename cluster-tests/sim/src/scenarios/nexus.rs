@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_proto::EntityKind;
-use bristlecone_proto::entity::{EntityId, Quarantine, input};
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleNexusOperationCommandAttributes};
@@ -28,8 +28,8 @@ use bytes::Bytes;
 use tokio::time::sleep;
 use tonic::Code;
 
-use super::concurrency::send_to_leader;
 use super::metadata::register;
+use super::quarantine::{quarantine, release};
 use super::{TestCluster, complete_task, until};
 use crate::invariants::nexus::open_operations;
 use crate::node::SimNode;
@@ -99,7 +99,7 @@ pub(super) async fn one_outcome(cluster: &TestCluster) -> anyhow::Result<()> {
 
 /// The handler's workflow ends while its caller is quarantined. The caller gets the outcome after its release.
 pub(super) async fn completion_outlasts_quarantine(cluster: &TestCluster) -> anyhow::Result<()> {
-    let (shard, [node, ..]) = cluster.roles().await?;
+    let (_, [node, ..]) = cluster.roles().await?;
     let api = cluster.api(&node);
     let tenant = register(cluster, &node).await?;
     create_endpoint(cluster, &node, &tenant).await?;
@@ -109,10 +109,7 @@ pub(super) async fn completion_outlasts_quarantine(cluster: &TestCluster) -> any
     sleep(PAUSE).await;
 
     let caller = EntityId::new(&tenant.id, &tenant.name, EntityKind::Workflow, CALLER);
-    let quarantine = input::Kind::Quarantine(Quarantine {
-        reason: "injected".into(),
-    });
-    send_to_leader(cluster, shard, caller.clone(), quarantine).await?;
+    quarantine(cluster, caller.clone()).await?;
     Handler {
         api: api.clone(),
         tenant: &tenant,
@@ -128,7 +125,7 @@ pub(super) async fn completion_outlasts_quarantine(cluster: &TestCluster) -> any
             .is_none_or(|open| !open.is_empty()),
         "there was no quarantine"
     );
-    send_to_leader(cluster, shard, caller, input::Kind::Release(Default::default())).await?;
+    release(cluster, caller).await?;
     let is_done = async || open_in_caller(&api, &tenant).await.is_ok_and(|open| open.is_empty());
     until("the operation to close", is_done)
         .await

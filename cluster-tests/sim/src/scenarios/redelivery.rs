@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use bristlecone_engine::metadata::slots;
-use bristlecone_proto::admin::ReleaseWorkflowRequest;
+use bristlecone_proto::EntityKind;
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, RespondWorkflowTaskCompletedRequest, StartWorkflowExecutionRequest,
@@ -17,11 +18,10 @@ use bristlecone_storage::state::keys::{self, EntityRow, Key, slot_of};
 use bristlecone_storage::state::{Direction, Read};
 use tokio::time::{sleep, timeout};
 
-use super::concurrency::quarantine_workflow;
 use super::erasure::erase;
 use super::metadata::register;
+use super::quarantine::{quarantine, release};
 use super::{TestCluster, internals, leads, poll, until};
-use crate::nemesis::admin;
 use crate::node::SimNode;
 use crate::script;
 use crate::tenants::{Tenant, execution, timed};
@@ -32,7 +32,7 @@ const SIGNALED: EventType = EventType::WorkflowExecutionSignaled;
 pub(super) async fn after_new_run(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [from, to, _]) = cluster.roles().await?;
     let tenant = register(cluster, &from).await?;
-    let (sender, receiver) = signal_without_reply(cluster, &tenant, &from, &to).await?;
+    let (sender, [receiver]) = signal_without_reply(cluster, &tenant, &from, &to).await?;
     let terminate = TerminateWorkflowExecutionRequest {
         namespace: tenant.name.clone(),
         workflow_execution: execution(&receiver, ""),
@@ -58,7 +58,7 @@ pub(super) async fn after_new_run(cluster: &TestCluster) -> anyhow::Result<()> {
 pub(super) async fn after_a_sweep(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [from, to, other]) = cluster.roles().await?;
     let tenant = register(cluster, &from).await?;
-    let (sender, _) = signal_without_reply(cluster, &tenant, &from, &to).await?;
+    let (sender, [_]) = signal_without_reply(cluster, &tenant, &from, &to).await?;
     until("a follower to store the receipt", async || receipts(&other) == 1).await?;
 
     let data = internals(&other)?.namespace_data;
@@ -66,7 +66,7 @@ pub(super) async fn after_a_sweep(cluster: &TestCluster) -> anyhow::Result<()> {
     swept.map_err(|rejection| anyhow!(rejection.message))?;
     ensure!(receipts(&to) == 1, "violated: exactly-once: a needed receipt is gone");
 
-    leak_receipt(cluster, &tenant, &sender, [&from, &to, &other]).await?;
+    leak_receipts(cluster, &tenant, &sender, [&from, &to, &other], 1).await?;
     let count_all = || [&from, &to, &other].map(|node| receipts(node));
     let all_swept = until("the periodic sweep", async || count_all() == [0; 3]);
     timeout(Duration::from_secs(150), all_swept)
@@ -78,8 +78,8 @@ pub(super) async fn after_a_sweep(cluster: &TestCluster) -> anyhow::Result<()> {
 pub(super) async fn before_an_erasure(cluster: &TestCluster) -> anyhow::Result<()> {
     let (_, [from, to, other]) = cluster.roles().await?;
     let tenant = register(cluster, &from).await?;
-    let (sender, receiver) = signal_without_reply(cluster, &tenant, &from, &to).await?;
-    leak_receipt(cluster, &tenant, &sender, [&from, &to, &other]).await?;
+    let (sender, [receiver, _]) = signal_without_reply(cluster, &tenant, &from, &to).await?;
+    leak_receipts(cluster, &tenant, &sender, [&from, &to, &other], 2).await?;
     let erase_and_expect = async |erasure_id, expected| {
         until("all members to erase", async || {
             let response = erase(cluster, &from, erasure_id).await;
@@ -91,48 +91,50 @@ pub(super) async fn before_an_erasure(cluster: &TestCluster) -> anyhow::Result<(
         Ok(())
     };
 
-    quarantine_workflow(cluster, &tenant.id, &tenant.name, &receiver).await?;
+    let receiver = EntityId::new(&tenant.id, &tenant.name, EntityKind::Workflow, &receiver);
+    quarantine(cluster, receiver.clone()).await?;
     erase_and_expect(1, 1).await?;
 
-    let release = ReleaseWorkflowRequest {
-        namespace: tenant.name.clone(),
-        workflow_id: receiver,
-    };
-    admin(&cluster.world, &from).release_workflow(release).await?;
+    release(cluster, receiver).await?;
     erase_and_expect(2, 0).await
 }
 
-/// Makes a workflow on `from` signal one on `to`, and cuts the way of the reply. Returns both workflow ids.
-async fn signal_without_reply(
+/// Makes a workflow on `from` signal `N` workflows on `to`, and cuts the way of the replies. Returns the ids of the
+/// sender and the receivers.
+async fn signal_without_reply<const N: usize>(
     cluster: &TestCluster,
     tenant: &Tenant,
     from: &Arc<SimNode>,
     to: &Arc<SimNode>,
-) -> anyhow::Result<(String, String)> {
-    let sender = id_led_by(from, tenant)?;
-    let receiver = id_led_by(to, tenant)?;
+) -> anyhow::Result<(String, [String; N])> {
+    let [sender] = ids_led_by(from, tenant)?;
+    let receivers = ids_led_by(to, tenant)?;
     cluster
         .api(from)
         .start_workflow_execution(tenant.start(&sender))
         .await?;
     let task_token = poll(&cluster.api(from), &tenant.name).await?.task_token;
-    cluster
-        .api(to)
-        .start_workflow_execution(tenant.start(&receiver))
-        .await?;
+    for receiver in &receivers {
+        cluster.api(to).start_workflow_execution(tenant.start(receiver)).await?;
+    }
 
     cluster.world.network.cut(&to.host, &from.host);
     let completion = RespondWorkflowTaskCompletedRequest {
         task_token,
-        commands: vec![script::signal(&receiver, "once")],
+        commands: receivers
+            .iter()
+            .map(|receiver| script::signal(receiver, "once"))
+            .collect(),
         ..Default::default()
     };
     cluster.api(from).respond_workflow_task_completed(completion).await?;
-    until("the signal", async || {
-        matches!(has_event(cluster, to, tenant, &receiver, SIGNALED).await, Ok(true))
-    })
-    .await?;
-    Ok((sender, receiver))
+    for receiver in &receivers {
+        until("the signal", async || {
+            matches!(has_event(cluster, to, tenant, receiver, SIGNALED).await, Ok(true))
+        })
+        .await?;
+    }
+    Ok((sender, receivers))
 }
 
 async fn wait_for_reply(
@@ -148,12 +150,14 @@ async fn wait_for_reply(
     .await
 }
 
-/// Lets the reply of [`signal_without_reply`] through, and restarts all nodes before the receipt is deleted.
-async fn leak_receipt(
+/// Lets the replies of [`signal_without_reply`] through, and restarts all nodes before their `count` receipts are
+/// deleted.
+async fn leak_receipts(
     cluster: &TestCluster,
     tenant: &Tenant,
     sender: &str,
     nodes: [&Arc<SimNode>; 3],
+    count: usize,
 ) -> anyhow::Result<()> {
     let [from, to, _] = nodes;
     cluster.world.network.heal(&to.host, &from.host);
@@ -166,7 +170,7 @@ async fn leak_receipt(
 
     // There is no condition to wait for: a leaked receipt is one that is still there after its retention of 12 s.
     sleep(Duration::from_secs(20)).await;
-    ensure!(receipts(to) == 1, "the restart has leaked no receipt");
+    ensure!(receipts(to) == count, "the restart has not leaked every receipt");
     Ok(())
 }
 
@@ -186,17 +190,16 @@ fn receipts(node: &SimNode) -> usize {
     count
 }
 
-/// Returns a workflow id in a shard that `node` leads.
-pub(super) fn id_led_by(node: &SimNode, tenant: &Tenant) -> anyhow::Result<String> {
+/// Returns `N` workflow ids in shards that `node` leads.
+pub(super) fn ids_led_by<const N: usize>(node: &SimNode, tenant: &Tenant) -> anyhow::Result<[String; N]> {
     let view = internals(node)?.meta.view();
     let is_led = |id: &String| {
         view.shard_of(slot_of(&tenant.id, id))
             .is_some_and(|shard| leads(node, shard.group_id))
     };
-    (0..1_000)
-        .map(|number| number.to_string())
-        .find(is_led)
-        .context("the node leads no shard")
+    let candidates = (0..1_000).map(|number| number.to_string());
+    let ids: Vec<String> = candidates.filter(is_led).take(N).collect();
+    ids.try_into().map_err(|_| anyhow!("the node leads no shard"))
 }
 
 /// Returns whether the history of the current run of a workflow has an event of this type.

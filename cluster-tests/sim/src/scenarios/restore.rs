@@ -10,7 +10,7 @@ use bristlecone_objects::{Fault as StoreFault, Operation};
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest;
 use tokio::time::{Instant, sleep};
 
-use super::redelivery::id_led_by;
+use super::redelivery::ids_led_by;
 use super::splits::{split, widest};
 use super::{TestCluster, WAIT_TIMEOUT, complete_task, deployments, internals, poll, until};
 use crate::bank::Bank;
@@ -158,7 +158,9 @@ pub(super) async fn point_across_slow_link(cluster: &TestCluster) -> anyhow::Res
         name: NAMESPACE.into(),
         id,
     };
-    let targets = [(&near, id_led_by(&near, &tenant)?), (&far, id_led_by(&far, &tenant)?)];
+    let [near_id] = ids_led_by(&near, &tenant)?;
+    let [far_id] = ids_led_by(&far, &tenant)?;
+    let targets = [(&near, near_id), (&far, far_id)];
     for (_, workflow_id) in &targets {
         bank.start(workflow_id, TASK_TIMEOUT_MAX).await?;
     }

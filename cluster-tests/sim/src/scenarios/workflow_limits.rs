@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_engine::metadata::META_GROUP;
+use bristlecone_proto::EntityKind;
 use bristlecone_proto::admin::{ReleaseWorkflowRequest, SetConcurrencyLimitRequest};
+use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -18,7 +20,8 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::concurrency::{namespace_id, quarantine_workflow};
+use super::concurrency::namespace_id;
+use super::quarantine::quarantine;
 use super::restore::{FAULTS, first_point};
 use super::splits::{split, widest};
 use super::{TestCluster, internals, until};
@@ -97,7 +100,8 @@ pub(super) async fn across_changes(cluster: &TestCluster) -> anyhow::Result<()> 
 async fn quarantine_and_release(cluster: &TestCluster, running: &Running) -> anyhow::Result<()> {
     let node = cluster.other(&[])?;
     let workflow_id = running.lock().first().context("nothing runs")?.clone();
-    quarantine_workflow(cluster, &namespace_id(&node)?, NAMESPACE, &workflow_id).await?;
+    let entity = EntityId::new(&namespace_id(&node)?, NAMESPACE, EntityKind::Workflow, &workflow_id);
+    quarantine(cluster, entity).await?;
     until("another workflow", async || running.lock().len() > MAX)
         .await
         .context("violated: workflow-limits")?;
