@@ -121,37 +121,38 @@ impl ClusterControl {
         Box::pin(async move { repeat_sweep(|| self.sweep_led_shards(&data)).await })
     }
 
-    /// Runs the steps of one erasure.
+    /// Runs the steps of one erasure, and repeats each until it succeeds.
     async fn erase(&self, data: &NamespaceData) {
-        self.run_step("catching up with the leaders", || self.catch_up()).await;
+        self.set_erasure_activity("catching up with the leaders");
+        while let Err(reason) = self.catch_up().await {
+            self.report_and_pause(&reason).await;
+        }
 
         self.set_erasure_activity("an upload to an archive is in progress");
         self.archives.wait_for_uploads().await;
 
-        let sweep = || async {
-            let swept = data.sweep_receipts(slots::ALL).await;
-            swept.map_err(|rejection| format!("cannot delete receipts: {}", rejection.message))
-        };
-        self.run_step("deleting the receipts of messages between workflows", sweep)
-            .await;
+        self.set_erasure_activity("deleting the receipts of messages between workflows");
+        while let Err(rejection) = data.sweep_receipts(slots::ALL).await {
+            let reason = format!("cannot delete receipts: {}", rejection.message);
+            self.report_and_pause(&reason).await;
+        }
 
-        let goals = Mutex::new(BTreeMap::new());
-        self.run_step("purging the log", || self.purge_logs(&goals)).await;
-        self.run_step("replacing the log's files", || self.replace_files())
-            .await;
+        self.set_erasure_activity("purging the log");
+        let mut goals = BTreeMap::new();
+        while let Err(reason) = self.purge_logs(&mut goals).await {
+            self.report_and_pause(&reason).await;
+        }
+
+        self.set_erasure_activity("replacing the log's files");
+        while let Err(reason) = self.replace_files().await {
+            self.report_and_pause(&reason).await;
+        }
     }
 
-    /// Repeats a step until it succeeds. The erasure reports `activity` at first, and then the reason for the latest
-    /// failure.
-    async fn run_step<F>(&self, activity: &str, attempt: impl Fn() -> F)
-    where
-        F: Future<Output = Result<(), String>>,
-    {
-        self.set_erasure_activity(activity);
-        while let Err(reason) = attempt().await {
-            self.set_erasure_activity(&reason);
-            sleep(RETRY_PAUSE).await;
-        }
+    /// Reports why a step has failed, and waits until it may be repeated.
+    async fn report_and_pause(&self, reason: &str) {
+        self.set_erasure_activity(reason);
+        sleep(RETRY_PAUSE).await;
     }
 
     async fn sweep_led_shards(&self, data: &NamespaceData) -> Result<(), String> {
@@ -201,19 +202,15 @@ impl ClusterControl {
 
     /// Purges the log of each group up to its goal, or returns why that must wait. `goals` has the goals of earlier
     /// attempts, so that a replica that lags behind a busy leader can reach them.
-    async fn purge_logs(&self, goals: &Mutex<BTreeMap<u64, u64>>) -> Result<(), String> {
+    async fn purge_logs(&self, goals: &mut BTreeMap<u64, u64>) -> Result<(), String> {
         let statuses = self.member_statuses().await;
-        let reached = self.check_goals(&statuses, &mut goals.lock())?;
-        let purged = self.groups.purge_through(&reached).await;
+        self.check_goals(&statuses, goals)?;
+        let purged = self.groups.purge_through(goals).await;
         purged.map_err(|error| error.to_string())
     }
 
-    /// Updates the goal of each group, and returns them all if every responding member has received them.
-    fn check_goals(
-        &self,
-        statuses: &BTreeMap<u64, StatusReply>,
-        goals: &mut BTreeMap<u64, u64>,
-    ) -> Result<BTreeMap<u64, u64>, String> {
+    /// Updates the goal of each group, and checks that every responding member has received it.
+    fn check_goals(&self, statuses: &BTreeMap<u64, StatusReply>, goals: &mut BTreeMap<u64, u64>) -> Result<(), String> {
         for group in self.groups.list() {
             let leader = leader_status(statuses, group.id())?;
             // The entries up to an earlier leader's last one may never be committed, so a goal can fall.
@@ -231,7 +228,7 @@ impl ClusterControl {
                 }
             }
         }
-        Ok(goals.clone())
+        Ok(())
     }
 
     async fn member_statuses(&self) -> BTreeMap<u64, StatusReply> {
