@@ -18,6 +18,8 @@ from harness import until
 
 OPTIONAL_FEATURES = {"frontend.workflowRulesAPIsEnabled": True, "frontend.WorkflowPauseEnabled": True}
 CROSS_NAMESPACE = "system.enableCrossNamespaceCommands"
+# The settings of a Temporal on which every call of these tests is allowed.
+ALL_FEATURES = OPTIONAL_FEATURES | {CROSS_NAMESPACE: True}
 HOUR = {"seconds": 3600}
 FAILURE = {"message": "declined", "application_failure_info": {}}
 

@@ -2,14 +2,14 @@
 
 import pytest
 
-from calls import CROSS_NAMESPACE, OPTIONAL_FEATURES
+from calls import ALL_FEATURES
 from servers import Bristlecone, temporal_server
 
 
 @pytest.fixture(scope="session")
 def temporal():
     """A `harness.temporal.Temporal`, which also accepts exports."""
-    with temporal_server(settings=OPTIONAL_FEATURES | {CROSS_NAMESPACE: True}) as server:
+    with temporal_server(settings=ALL_FEATURES) as server:
         yield server
 
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 import grpc
 import pytest
 
-from calls import CROSS_NAMESPACE, OPTIONAL_FEATURES
+from calls import ALL_FEATURES
 from damage import Entities
 from generated_players import CronPlayer, player
 from generated_programs import Application
@@ -37,7 +37,7 @@ async def test_a_few_seeds_end_as_their_twins(three_nodes, temporal):
 @pytest.mark.parametrize("first", range(0, CAMPAIGN_SEEDS, BATCH_SEEDS), ids="from_{:03}".format)
 async def test_campaign(three_nodes, first):
     # A shared Temporal would collect more than the 100 namespaces in which a plan looks for the sender of a signal.
-    with temporal_server(settings=OPTIONAL_FEATURES | {CROSS_NAMESPACE: True}) as temporal:
+    with temporal_server(settings=ALL_FEATURES) as temporal:
         await Batch(three_nodes, temporal, range(first, first + BATCH_SEEDS)).run()
 
 
