@@ -132,8 +132,7 @@ def unexplained(ours, theirs, time_tolerance=TIME_TOLERANCE):
             found.append(f"call {number}: the script continues with {our_step!r:.200} | {their_step!r:.200}")
             break
         for path, our_value, their_value in paired_fields(our_step.fields, their_step.fields):
-            place = f"{our_step.rpc}({our_step.label})" if our_step.label else our_step.rpc
-            place += "/" + re.sub(r"\[\d+\]", "", path)
+            place = place_of(our_step, path)
             if matching := [pattern for pattern in patterns if fnmatchcase(place, pattern)]:
                 # A matcher of its own, because an accepted difference must not pair two UUIDs for later calls.
                 if not Matcher(time_tolerance).are_equal(path, our_value, their_value):
@@ -141,6 +140,12 @@ def unexplained(ours, theirs, time_tolerance=TIME_TOLERANCE):
             elif not matcher.are_equal(path, our_value, their_value):
                 found.append(f"call {number}: {place} (at {path}): {our_value!r:.300} | {their_value!r:.300}")
     return found[:REPORTED_MAX]
+
+
+def place_of(step, path):
+    """Returns the name of a field in a step, as the patterns of the guide have it."""
+    call = f"{step.rpc}({step.label})" if step.label else step.rpc
+    return call + "/" + re.sub(r"\[\d+\]", "", path)
 
 
 def paired_fields(ours, theirs):

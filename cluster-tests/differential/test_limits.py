@@ -33,13 +33,6 @@ from test_workflows import update_messages
 KEYS = Path(__file__).parents[2] / "src" / "config" / "keys.rs"
 HEADER = "bristlecone-setting"
 NEXUS = "component.nexusoperations.limit"
-# The messages that Bristlecone keeps from Temporal 1.31, and the subject of the message that 1.32 has in some calls.
-REWORDED = {
-    "WorkflowId length exceeds limit.": "WorkflowId",
-    "WorkflowType length exceeds limit.": "workflow type name",
-    "RequestId length exceeds limit.": "Request ID",
-    "SignalName length exceeds limit.": "signal name",
-}
 ATTRIBUTES = {"A": "Text", "B": "Text", "C": "Text", "D": "Keyword"}
 
 # Small, but large enough for Temporal's own workflows, which manage deployments and batch jobs.
@@ -168,7 +161,6 @@ class LimitSession(Session):
     def __init__(self, server, channel, name):
         super().__init__(server, None, name)
         self.channel = channel
-        self.outcomes = []
         # The key that errors must name now.
         self.key = None
         self.workflows = itertools.count()
@@ -195,17 +187,19 @@ class LimitSession(Session):
     def note(self, rpc, outcome, label=""):
         fields = {path: MEASURED.sub(r"\1<number>", value) for path, value in compare.flatten_outcome(outcome).items()}
         if isinstance(outcome, RPCError):
-            self.add(rpc, fields, outcome.setting)
+            self.add_error(rpc, label, fields, outcome.setting)
         elif rpc.startswith(("Describe", "Get", "Respond")):
-            self.outcomes.append((rpc, {path: value for path, value in fields.items() if OUTCOMES.search(path)}))
+            outcomes = {path: value for path, value in fields.items() if OUTCOMES.search(path)}
+            self.transcript.append(compare.Step(rpc, label, outcomes))
         else:
-            self.outcomes.append((rpc, {}))
+            self.transcript.append(compare.Step(rpc, label, {}))
 
-    def add(self, call, fields, setting):
-        """Records an error. Temporal names no setting, so its side has the one that Bristlecone must name."""
-        self.outcomes.append((call, fields | {HEADER: setting if self.server.name == "bristlecone" else self.key}))
+    def add_error(self, call, label, fields, setting):
+        """Temporal names no setting, so its side has the one that Bristlecone must name."""
+        named = setting if self.server.name == "bristlecone" else self.key
+        self.transcript.append(compare.Step(call, label, fields | {HEADER: named}))
 
-    async def post(self, path, body, headers=None):
+    async def post(self, path, body, headers=None, label=""):
         """Records the response to an HTTP call, which must fail."""
 
         def send():
@@ -217,7 +211,7 @@ class LimitSession(Session):
                 return {"status": response.status, "body": json.load(response)}, response.headers[HEADER]
 
         response, setting = await asyncio.to_thread(send)
-        self.add(f"POST {path}", compare.flatten_json(response), setting)
+        self.add_error(f"POST {path}", label, compare.flatten_json(response), setting)
 
     async def first_error(self, calls):
         """Records the first of these `attempt`s to fail, and cancels the others."""
@@ -269,11 +263,19 @@ def limited(tmp_path_factory):
         yield pair
 
 
-def are_equal(path, ours, theirs):
-    """Compares a field exactly, except for a message that Temporal 1.32 has reworded."""
-    if IS_NEWER and path.endswith("message") and ours and theirs and ours.strip('"') in REWORDED:
-        return REWORDED[ours.strip('"')] + " exceeds maximum allowed length" in theirs or ours == theirs
-    return ours == theirs
+def differences_between(ours, theirs):
+    """Describes each field that differs. Only in a call with a label may the compatibility guide explain one."""
+    patterns, found = compare.explained_patterns(), []
+    for number, (our_step, their_step) in enumerate(zip(ours, theirs, strict=False)):
+        for path, our_value, their_value in compare.paired_fields(our_step.fields, their_step.fields):
+            if our_value == their_value:
+                continue
+            place = compare.place_of(our_step, path)
+            matching = [pattern for pattern in patterns if our_step.label and fnmatchcase(place, pattern)]
+            compare.needed_patterns.update(matching)
+            if not matching:
+                found.append(f"call {number}, {place}: {our_value!r:.600} | {their_value!r:.600}")
+    return found
 
 
 async def run(pair, name, script, keys):
@@ -289,20 +291,14 @@ async def run(pair, name, script, keys):
             return session, None
 
     (ours, our_error), (theirs, their_error) = await asyncio.gather(*map(play, servers))
-    pairs = zip(ours.outcomes, theirs.outcomes, strict=False)
-    differences = [
-        f"call {number}, {call}, {path}: {our_fields.get(path)!r:.600} | {their_fields.get(path)!r:.600}"
-        for number, ((call, our_fields), (_, their_fields)) in enumerate(pairs)
-        for path in our_fields | their_fields
-        if not are_equal(path, our_fields.get(path), their_fields.get(path))
-    ]
+    differences = differences_between(ours.transcript, theirs.transcript)
     # A difference usually explains why a script could not continue, so it is reported first.
     if differences:
         pytest.fail("\n".join(["Bristlecone, then Temporal:", *differences[: compare.REPORTED_MAX]]))
     for session, error in (ours, our_error), (theirs, their_error):
         if error:
             raise AssertionError(f"the script failed on {session.server.name}") from error
-    assert len(ours.outcomes) == len(theirs.outcomes)
+    assert len(ours.transcript) == len(theirs.transcript)
 
     async def all_are_logged():
         missing = set(keys) - set(re.findall(r'a limit was exceeded.* setting="?([\w.]+)', log()))
@@ -388,15 +384,15 @@ def test_every_limit_is_exceeded_or_exempt():
 async def test_ids_in_requests(s):
     workflow, long_name = await s.started(), {"name": LONG_ID}
     with s.exceeding("limit.maxIDLength"):
-        for fields in [
-            {"workflow_id": LONG_ID},
-            {"workflow_type": long_name},
-            {"task_queue": long_name},
-            {"request_id": LONG_ID},
-        ]:
-            await s.call("StartWorkflowExecution", **start_fields("w") | fields)
-            await s.call("SignalWithStartWorkflowExecution", signal_name="s", **start_fields("w") | fields)
-        await s.call("SignalWithStartWorkflowExecution", signal_name=LONG_ID, **start_fields("w"))
+        for label, fields in {
+            "workflow_id=long": {"workflow_id": LONG_ID},
+            "workflow_type.name=long": {"workflow_type": long_name},
+            "task_queue.name=long": {"task_queue": long_name},
+            "request_id=long": {"request_id": LONG_ID},
+        }.items():
+            await s.call("StartWorkflowExecution", label, **start_fields("w") | fields)
+            await s.call("SignalWithStartWorkflowExecution", label, signal_name="s", **start_fields("w") | fields)
+        await s.call("SignalWithStartWorkflowExecution", "signal_name=long", signal_name=LONG_ID, **start_fields("w"))
         await workflow.signal(LONG_ID)
         await workflow.signal(request_id=LONG_ID)
         await s.call("UpdateWorkflowExecution", **update_fields(workflow, LONG_ID, "ACCEPTED"))
@@ -415,13 +411,13 @@ async def test_ids_in_requests(s):
         ]:
             await s.call("StartActivityExecution", **activity_fields(**fields))
         await s.call("DescribeActivityExecution", activity_id=LONG_ID)
-        await s.call("CreateSchedule", schedule_id=LONG_ID, schedule=schedule())
+        await s.call("CreateSchedule", "schedule_id=long", schedule_id=LONG_ID, schedule=schedule())
         await s.call("CreateSchedule", schedule_id="s", schedule=schedule(workflow_type=long_name))
         await s.call("CreateWorkflowRule", spec={"id": LONG_ID})
         await s.call("RegisterNamespace", namespace=LONG_ID, workflow_execution_retention_period=24 * HOUR)
         await s.call("UpdateTaskQueueConfig", task_queue="q", identity=LONG_ID)
         await s.call("DescribeWorkerDeployment", deployment_name=LONG_ID)
-        await s.post(f"/namespaces/{NAMESPACE}/workflows/{LONG_ID}", {"workflowType": {"name": "W"}})
+        await s.post(f"/namespaces/{NAMESPACE}/workflows/{LONG_ID}", {"workflowType": {"name": "W"}}, label="workflow_id=long")
         await s.post(f"/namespaces/{LONG_ID}/task-queues/q/nexus-services/s/o", 1)
     with s.exceeding("limit.workerBuildIdSize"):
         await workflow.poll(worker_version_capabilities={"build_id": "x" * 51})
@@ -828,11 +824,20 @@ async def test_limits_of_the_newer_release(s):
     await workflow.decide()
     fields = update_fields(workflow, "u", "ACCEPTED")
     fields["request"] |= {"request_id": "u", "completion_callbacks": [callback("a"), callback("b")]}
-    # Temporal admits this update, and checks its callbacks only when a worker accepts it.
-    if s.server.name == "bristlecone":
-        rejection = await s.send("UpdateWorkflowExecution", **fields)
-        assert rejection.message == 'cannot attach more than 1 callbacks to update "u" (0 callbacks already attached)'
-        assert rejection.setting == "system.maxCallbacksPerUpdateID"
+    update = asyncio.create_task(s.send("UpdateWorkflowExecution", **fields))
+    poll = asyncio.create_task(s.peek("PollWorkflowTaskQueue", task_queue={"name": workflow.id}))
+    await asyncio.wait([update, poll], return_when=asyncio.FIRST_COMPLETED)
+    s.record("UpdateWorkflowExecution", {"reaches_worker": poll.done()}, "too many callbacks")
+    if poll.done():
+        task = poll.result()
+        messages = update_messages(task.messages[0], Request(**fields["request"]), "u")
+        rejection = await s.send("RespondWorkflowTaskCompleted", task_token=task.task_token, messages=messages)
+    else:
+        rejection = update.result()
+    for waiting in update, poll:
+        waiting.cancel()
+    with s.exceeding("system.maxCallbacksPerUpdateID"):
+        s.note("the update or its acceptance", rejection)
 
     await s.commands("history.workflowTaskCompletionBufferSizeLimit", marker(2000), intermediate_page=True)
 
@@ -878,7 +883,8 @@ async def test_rates(keys, tmp_path):
             return next((error for error in outcomes if isinstance(error, RPCError) and text in error.message), None)
 
         with s.exceeding(keys[kind]):
-            s.note(rpc, await until(rejection, f"{keys[kind]} on {s.server.name}", interval=0.02))
+            error = await until(rejection, f"{keys[kind]} on {s.server.name}", interval=0.02)
+            s.note(rpc, error, "rate limit")
 
     async def script(s):
         start = start_fields("w", workflow_id_conflict_policy="WORKFLOW_ID_CONFLICT_POLICY_TERMINATE_EXISTING")
@@ -887,10 +893,6 @@ async def test_rates(keys, tmp_path):
         await flood(s, "starts", "Too many", 1, "StartWorkflowExecution", **start)
         await flood(s, "polls", "poller", 2, "PollActivityTaskQueue", task_queue={"name": "q"})
         await flood(s, "deployments", "Read API", 2, "DescribeWorkerDeployment", deployment_name="d")
-        if s.server.name == "temporal" and not IS_NEWER:
-            _, fields = s.outcomes[-1]
-            # Only Temporal 1.32 names the scope of this limit.
-            fields["error.ResourceExhaustedFailure.scope"] = "RESOURCE_EXHAUSTED_SCOPE_NAMESPACE"
         await flood(s, "visibility", "namespace rate", 4, "CountWorkflowExecutions")
         await flood(s, "changes", "namespace rate", 4, "UpdateNamespace")
         await flood(s, "namespace", "namespace rate", 25, "DescribeWorkflowExecution", execution={"workflow_id": "w"})
