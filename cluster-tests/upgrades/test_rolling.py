@@ -16,6 +16,8 @@ from pathlib import Path
 
 import pytest
 from temporalio import workflow
+from temporalio.api.enums.v1 import EventType
+from temporalio.api.operatorservice.v1 import CreateNexusEndpointRequest
 from temporalio.api.workflowservice.v1 import SignalWorkflowExecutionRequest
 from temporalio.client import RetryConfig, WorkflowUpdateRPCTimeoutOrCancelledError
 from temporalio.common import WorkflowIDReusePolicy
@@ -23,7 +25,7 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
-from application import Collector, echo
+from application import LATER, LIMITED, MAIN, Collector, Order, echo, workers
 from harness import NODES, PROGRAM, TIMEOUT, TRANSIENT_CODES, WORKFLOW_OPTIONS, Cluster, until
 
 QUEUE = "upgrade"
@@ -44,19 +46,22 @@ async def test_three_nodes_and_a_standby_are_upgraded_rolled_back_and_finalized(
     with Site(old, size=3) as primary, closing(Site(old, size=1, flags={"standby-of": bucket})) as standby:
         await primary.admin("backup", "schedule", f"--to={bucket}", "--continuous")
         standby.start(1)
+        await create_endpoints(await primary.connect())
         load = Load()
         async with load.running(primary):
             await primary.admin("cluster", "health")
             await primary.admin("backup", "run", "--full")
             await primary.admin("backup", "verify", f"--from={bucket}")
 
-            for version in new, old, new:
+            for order_id, version in ("upgraded", new), ("rolled-back", old), ("upgraded-again", new):
+                await open_order(await primary.connect(), order_id)
                 await follow(primary, standby)
                 await asyncio.to_thread(standby.install, 1, version)
                 for n in NODES:
                     await roll(primary, n, version, load)
                     if version == new and n != NODES[-1]:
                         await until(lambda: "(n3)" in primary.cli("cluster", "upgrade", "finalize", succeeds=False))
+                await finish_order(await primary.connect(), order_id)
 
             await primary.admin("cluster", "upgrade", "status")
             finalized = await primary.admin("cluster", "upgrade", "finalize", "--output=json")
@@ -173,6 +178,40 @@ def assert_refuses_the_data(site, n, version, level):
     assert f"is at feature level {level}" in refusal
     assert "use a newer version" in refusal
     assert digests() == before
+
+
+async def create_endpoints(client):
+    for queue in MAIN, LATER:
+        spec = {"name": queue, "target": {"worker": {"namespace": "default", "task_queue": queue}}}
+        await client.operator_service.create_nexus_endpoint(CreateNexusEndpointRequest(spec=spec))
+
+
+async def open_order(client, id):
+    """Leaves one of everything pending. The tasks of the load are too short to be read by another version."""
+    async with workers(client, MAIN):
+        order = await client.start_workflow(Order.run, id=id, task_queue=MAIN)
+        await until(lambda: order.query(Order.waits))
+
+
+async def finish_order(client, id):
+    """Completes all that the order waits for, except its timer of a month."""
+    order = client.get_workflow_handle(id)
+    expected = {
+        EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED: 2,
+        EventType.EVENT_TYPE_CHILD_WORKFLOW_EXECUTION_COMPLETED: 1,
+        EventType.EVENT_TYPE_NEXUS_OPERATION_COMPLETED: 3,
+    }
+
+    async def has_completed_all():
+        types = [event.event_type async for event in order.fetch_history_events()]
+        assert {kind: types.count(kind) for kind in expected} == expected
+        return True
+
+    async with workers(client, MAIN, LATER, LIMITED):
+        for name in "child", "operation":
+            await client.get_workflow_handle(f"{id}-{name}").signal(Collector.finish)
+        await until(has_completed_all, f"the order {id}")
+        assert await order.query(Order.waits)
 
 
 @workflow.defn
