@@ -116,10 +116,9 @@ impl Disk {
     }
 
     fn mount(&self) -> anyhow::Result<()> {
-        run(
-            "mount",
-            &["-o".as_ref(), "loop".as_ref(), self.image.as_ref(), self.dir.as_ref()],
-        )
+        // Without `discard`, the image would keep the blocks of deleted files, and grow to its full size.
+        let options = "-oloop,discard";
+        run("mount", &[options.as_ref(), self.image.as_ref(), self.dir.as_ref()])
     }
 }
 
