@@ -417,7 +417,8 @@ async def test_ids_in_requests(s):
         await s.call("RegisterNamespace", namespace=LONG_ID, workflow_execution_retention_period=24 * HOUR)
         await s.call("UpdateTaskQueueConfig", task_queue="q", identity=LONG_ID)
         await s.call("DescribeWorkerDeployment", deployment_name=LONG_ID)
-        await s.post(f"/namespaces/{NAMESPACE}/workflows/{LONG_ID}", {"workflowType": {"name": "W"}}, label="workflow_id=long")
+        start = {"workflowType": {"name": "W"}}
+        await s.post(f"/namespaces/{NAMESPACE}/workflows/{LONG_ID}", start, label="workflow_id=long")
         await s.post(f"/namespaces/{LONG_ID}/task-queues/q/nexus-services/s/o", 1)
     with s.exceeding("limit.workerBuildIdSize"):
         await workflow.poll(worker_version_capabilities={"build_id": "x" * 51})
