@@ -835,6 +835,8 @@ async def test_limits_of_the_newer_release(s):
         rejection = await s.send("RespondWorkflowTaskCompleted", task_token=task.task_token, messages=messages)
     else:
         rejection = update.result()
+    assert poll.done() == (s.server.name == "temporal")
+    assert rejection.message == 'cannot attach more than 1 callbacks to update "u" (0 callbacks already attached)'
     for waiting in update, poll:
         waiting.cancel()
     with s.exceeding("system.maxCallbacksPerUpdateID"):
@@ -894,6 +896,10 @@ async def test_rates(keys, tmp_path):
         await flood(s, "starts", "Too many", 1, "StartWorkflowExecution", **start)
         await flood(s, "polls", "poller", 2, "PollActivityTaskQueue", task_queue={"name": "q"})
         await flood(s, "deployments", "Read API", 2, "DescribeWorkerDeployment", deployment_name="d")
+        if s.server.name == "bristlecone":
+            # Temporal 1.31 names no scope, so the comparison with it would accept any.
+            scope = s.transcript[-1].fields["error.ResourceExhaustedFailure.scope"]
+            assert scope == "RESOURCE_EXHAUSTED_SCOPE_NAMESPACE"
         await flood(s, "visibility", "namespace rate", 4, "CountWorkflowExecutions")
         await flood(s, "changes", "namespace rate", 4, "UpdateNamespace")
         await flood(s, "namespace", "namespace rate", 25, "DescribeWorkflowExecution", execution={"workflow_id": "w"})
