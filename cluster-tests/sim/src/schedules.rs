@@ -25,6 +25,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::clients::NAMESPACE;
 use super::clock;
+use super::invariants::schedules::has_acted;
 use super::rng::Rng;
 use super::script;
 use super::wire::Service;
@@ -32,6 +33,8 @@ use super::worker::is_retryable;
 use super::world::World;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a healed cluster may take to start the actions that are overdue.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Prefix of the ids of scheduled workflows.
 pub const PREFIX: &str = "sch-";
 /// How many seconds before the start of the simulation a backfill begins.
@@ -57,7 +60,7 @@ pub struct ScheduleRequests {
     pub triggers: Vec<Span>,
     /// The backfilled times, and whether the backfill was acknowledged.
     pub backfill: Option<(Vec<i64>, bool)>,
-    /// When the schedule may have been paused: from the pause request to the unpause response.
+    /// When due times may have been dropped by a pause: from the decision to pause until the unpause response.
     pub possibly_paused: Vec<Span>,
     /// When the schedule was certainly paused: from the pause response to the unpause request.
     pub paused: Vec<Span>,
@@ -262,6 +265,7 @@ impl Client {
                 to: i64::MAX,
             });
         });
+        self.wait_for_actions(Some(sent / 1_000)).await;
         self.patch(
             rng,
             "pause",
@@ -305,11 +309,11 @@ impl Client {
         } else {
             None
         };
+        self.change(|requests| requests.decided = decided);
+        self.wait_for_actions(decided).await;
+
         let from = self.now();
-        self.change(|requests| {
-            requests.decided = decided;
-            requests.deleted = Some(Span { from, to: i64::MAX });
-        });
+        self.change(|requests| requests.deleted = Some(Span { from, to: i64::MAX }));
         let request = DeleteScheduleRequest {
             namespace: NAMESPACE.to_string(),
             schedule_id: self.id.clone(),
@@ -329,6 +333,19 @@ impl Client {
             let to = self.now();
             self.change(|requests| requests.deleted = Some(Span { from, to }));
             self.world.counters.count("schedule deleted");
+        }
+    }
+
+    /// Waits for the runs that the invariant requires, because a pause or a deletion drops a start that waits for disk
+    /// space. Later actions can still be dropped. After a timeout, the invariant reports what is missing.
+    async fn wait_for_actions(&self, decided: Option<i64>) {
+        let is_over = || {
+            let known = self.world.ledger.known.lock();
+            let has_timed_out = known.healed_since.is_some_and(|at| at.elapsed() > CATCH_UP_TIMEOUT);
+            has_timed_out || has_acted(&known, &self.id, decided)
+        };
+        while !is_over() {
+            sleep(Duration::from_millis(100)).await;
         }
     }
 

@@ -23,7 +23,7 @@ pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
         for (id, requests) in &known.schedules {
             let runs = runs_by_time(&known, id, histories.keys());
             counts(id, requests, &runs, &mut wrong);
-            missing(id, requests, &runs, &mut wrong);
+            wrong.extend(missing(id, requests, requests.decided, &runs));
             if requests.policy != Policy::AllowAll {
                 order(id, requests, &runs, histories, &known, &mut wrong);
             }
@@ -33,6 +33,13 @@ pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
     for what in wrong {
         world.report_violation(what);
     }
+}
+
+/// Returns whether a run has been observed for every trigger and backfill of a schedule, and for the times before the
+/// Unix second `decided` at which it must act.
+pub fn has_acted(known: &Observed, id: &str, decided: Option<i64>) -> bool {
+    let runs = runs_by_time(known, id, known.runs.keys());
+    missing(id, &known.schedules[id], decided, &runs).is_empty()
 }
 
 /// Returns the runs that a schedule started, keyed by the Unix second in their workflow ids.
@@ -89,7 +96,14 @@ fn counts(id: &str, requests: &ScheduleRequests, runs: &BTreeMap<i64, Vec<&str>>
     }
 }
 
-fn missing(id: &str, requests: &ScheduleRequests, runs: &BTreeMap<i64, Vec<&str>>, wrong: &mut Vec<String>) {
+/// Describes the required actions that have no run. Of the due times, only those before `decided` are required.
+fn missing(
+    id: &str,
+    requests: &ScheduleRequests,
+    decided: Option<i64>,
+    runs: &BTreeMap<i64, Vec<&str>>,
+) -> Vec<String> {
+    let mut wrong = Vec::new();
     let mut report_missed =
         |second: i64, what: &str| wrong.push(format!("liveness: schedule {id} missed {what} {second}"));
     // Pausing a schedule drops its buffered actions.
@@ -98,7 +112,7 @@ fn missing(id: &str, requests: &ScheduleRequests, runs: &BTreeMap<i64, Vec<&str>
         Policy::BufferAll => requests.possibly_paused.is_empty(),
         _ => false,
     };
-    if runs_every_action && let Some(decided) = requests.decided {
+    if runs_every_action && let Some(decided) = decided {
         let first = (requests.created.to.saturating_add(SLACK_MS) / 1_000) / requests.every_s + 1;
         let times = (first..)
             .map(|number| number * requests.every_s)
@@ -118,6 +132,7 @@ fn missing(id: &str, requests: &ScheduleRequests, runs: &BTreeMap<i64, Vec<&str>
             report_missed(trigger.from / 1_000, "the trigger at");
         }
     }
+    wrong
 }
 
 /// Checks that no action starts before the previous one has finished, for policies that buffer or skip actions.
