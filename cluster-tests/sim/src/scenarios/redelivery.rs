@@ -48,7 +48,7 @@ pub(super) async fn after_new_run(cluster: &TestCluster) -> anyhow::Result<()> {
     sleep(Duration::from_secs(10)).await;
     cluster.world.network.heal(&to.host, &from.host);
 
-    wait_for_reply(cluster, &to, &tenant, &sender).await?;
+    wait_for_replies(cluster, &to, &tenant, &sender).await?;
     let is_signaled = has_event(cluster, &to, &tenant, &receiver, SIGNALED).await?;
     ensure!(!is_signaled, "violated: one signal reached two runs");
     Ok(())
@@ -66,7 +66,7 @@ pub(super) async fn after_a_sweep(cluster: &TestCluster) -> anyhow::Result<()> {
     swept.map_err(|rejection| anyhow!(rejection.message))?;
     ensure!(receipts(&to) == 1, "violated: exactly-once: a needed receipt is gone");
 
-    leak_receipts(cluster, &tenant, &sender, [&from, &to, &other], 1).await?;
+    leak_receipts(cluster, &tenant, &sender, [&from, &to, &other]).await?;
     let count_all = || [&from, &to, &other].map(|node| receipts(node));
     let all_swept = until("the periodic sweep", async || count_all() == [0; 3]);
     timeout(Duration::from_secs(150), all_swept)
@@ -79,7 +79,7 @@ pub(super) async fn before_an_erasure(cluster: &TestCluster) -> anyhow::Result<(
     let (_, [from, to, other]) = cluster.roles().await?;
     let tenant = register(cluster, &from).await?;
     let (sender, [receiver, _]) = signal_without_reply(cluster, &tenant, &from, &to).await?;
-    leak_receipts(cluster, &tenant, &sender, [&from, &to, &other], 2).await?;
+    leak_receipts(cluster, &tenant, &sender, [&from, &to, &other]).await?;
     let erase_and_expect = async |erasure_id, expected| {
         until("all members to erase", async || {
             let response = erase(cluster, &from, erasure_id).await;
@@ -137,31 +137,35 @@ async fn signal_without_reply<const N: usize>(
     Ok((sender, receivers))
 }
 
-async fn wait_for_reply(
+/// Waits until the sender has recorded a reply to each of its signals.
+async fn wait_for_replies(
     cluster: &TestCluster,
     node: &Arc<SimNode>,
     tenant: &Tenant,
     sender: &str,
 ) -> anyhow::Result<()> {
-    let replied = EventType::ExternalWorkflowExecutionSignaled;
-    until("the reply", async || {
-        matches!(has_event(cluster, node, tenant, sender, replied).await, Ok(true))
+    until("the replies", async || {
+        let Ok(types) = event_types(cluster, node, tenant, sender).await else {
+            return false;
+        };
+        let count = |wanted| types.iter().filter(|found| **found == wanted).count();
+        let sent = count(EventType::SignalExternalWorkflowExecutionInitiated);
+        sent > 0 && count(EventType::ExternalWorkflowExecutionSignaled) == sent
     })
     .await
 }
 
-/// Lets the replies of [`signal_without_reply`] through, and restarts all nodes before their `count` receipts are
-/// deleted.
+/// Lets the replies of [`signal_without_reply`] through, and restarts all nodes before their receipts are deleted.
 async fn leak_receipts(
     cluster: &TestCluster,
     tenant: &Tenant,
     sender: &str,
     nodes: [&Arc<SimNode>; 3],
-    count: usize,
 ) -> anyhow::Result<()> {
     let [from, to, _] = nodes;
+    let count = receipts(to);
     cluster.world.network.heal(&to.host, &from.host);
-    wait_for_reply(cluster, to, tenant, sender).await?;
+    wait_for_replies(cluster, to, tenant, sender).await?;
     for node in nodes {
         cluster.world.crash(node, false);
         cluster.world.start(node);
@@ -210,6 +214,16 @@ pub(super) async fn has_event(
     workflow_id: &str,
     event_type: EventType,
 ) -> anyhow::Result<bool> {
+    let types = event_types(cluster, node, tenant, workflow_id).await?;
+    Ok(types.contains(&event_type))
+}
+
+async fn event_types(
+    cluster: &TestCluster,
+    node: &Arc<SimNode>,
+    tenant: &Tenant,
+    workflow_id: &str,
+) -> anyhow::Result<Vec<EventType>> {
     let namespace = tenant.name.clone();
     let execution = execution(workflow_id, "");
     let request = GetWorkflowExecutionHistoryRequest {
@@ -223,9 +237,6 @@ pub(super) async fn has_event(
         .await?
         .into_inner()
         .history;
-    Ok(history
-        .unwrap_or_default()
-        .events
-        .iter()
-        .any(|event| event.event_type() == event_type))
+    let events = history.unwrap_or_default().events;
+    Ok(events.iter().map(|event| event.event_type()).collect())
 }
