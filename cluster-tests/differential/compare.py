@@ -9,6 +9,7 @@ import re
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from fnmatch import fnmatchcase
+from functools import cache
 from itertools import zip_longest
 from operator import attrgetter
 from pathlib import Path
@@ -125,7 +126,7 @@ def join(path, name):
 
 def unexplained(ours, theirs, time_tolerance=TIME_TOLERANCE):
     """Describes each difference between two transcripts that matches no pattern of the guide."""
-    patterns, found = explained_patterns(), []
+    found = []
     matcher = Matcher(time_tolerance)
     for number, (our_step, their_step) in enumerate(zip_longest(ours, theirs), 1):
         if not our_step or not their_step or (our_step.rpc, our_step.label) != (their_step.rpc, their_step.label):
@@ -133,7 +134,7 @@ def unexplained(ours, theirs, time_tolerance=TIME_TOLERANCE):
             break
         for path, our_value, their_value in paired_fields(our_step.fields, their_step.fields):
             place = place_of(our_step, path)
-            if matching := [pattern for pattern in patterns if fnmatchcase(place, pattern)]:
+            if matching := patterns_for(place):
                 # A matcher of its own, because an accepted difference must not pair two UUIDs for later calls.
                 if not Matcher(time_tolerance).are_equal(path, our_value, their_value):
                     needed_patterns.update(matching)
@@ -185,6 +186,12 @@ def skeleton(value):
     return RANDOM_SPACE.sub(" ", TIME.sub("<time>", UUID.sub("<uuid>", value)))
 
 
+def patterns_for(place):
+    """Returns the patterns of the guide that explain a difference at `place`."""
+    return [pattern for pattern in explained_patterns() if fnmatchcase(place, pattern)]
+
+
+@cache
 def explained_patterns():
     """Returns the patterns in the first column of the guide's tables: for every release, and for that of this run."""
     guide, patterns = GUIDE.read_text(), []

@@ -265,13 +265,13 @@ def limited(tmp_path_factory):
 
 def differences_between(ours, theirs):
     """Describes each field that differs. Only in a call with a label may the compatibility guide explain one."""
-    patterns, found = compare.explained_patterns(), []
+    found = []
     for number, (our_step, their_step) in enumerate(zip(ours, theirs, strict=False)):
         for path, our_value, their_value in compare.paired_fields(our_step.fields, their_step.fields):
             if our_value == their_value:
                 continue
             place = compare.place_of(our_step, path)
-            matching = [pattern for pattern in patterns if our_step.label and fnmatchcase(place, pattern)]
+            matching = compare.patterns_for(place) if our_step.label else []
             compare.needed_patterns.update(matching)
             if not matching:
                 found.append(f"call {number}, {place}: {our_value!r:.600} | {their_value!r:.600}")

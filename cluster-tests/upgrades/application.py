@@ -141,3 +141,10 @@ async def workers(client, *queues):
             worker = Worker(client, task_queue=queue, workflows=[Collector, Echo, Order], **WORKFLOW_OPTIONS, **options)
             await stack.enter_async_context(worker)
         yield
+
+
+def create_endpoints(cluster):
+    """Creates the Nexus endpoints that `Order` calls."""
+    for queue in MAIN, LATER:
+        target = {"worker": {"namespace": "default", "taskQueue": queue}}
+        cluster.create("CreateNexusEndpoint", spec={"name": queue, "target": target})

@@ -29,7 +29,21 @@ from temporalio.client import (
 from temporalio.common import Priority, SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
 
 import kinds
-from application import CENTURY, HOUR, LATER, LIMITED, MAIN, VERSION, VERSIONED, Collector, Echo, Order, echo, workers
+from application import (
+    CENTURY,
+    HOUR,
+    LATER,
+    LIMITED,
+    MAIN,
+    VERSION,
+    VERSIONED,
+    Collector,
+    Echo,
+    Order,
+    create_endpoints,
+    echo,
+    workers,
+)
 from harness import ROOT, eventually, node_ports, until
 from sets import CALLBACK_PORT, DIRECTORY, HOME_URI, ITEMS, LARGE_ITEM, LARGE_SIGNALS, ROUNDS, Site
 
@@ -176,9 +190,7 @@ def configure(site):
     site.cli("retention", "set", f"--default={CENTURY.days}d", "--yes")
     types = {pair.key.name: int(pair.key.indexed_value_type) for pair in ATTRIBUTES}
     site.rpc("AddSearchAttributes", namespace="default", searchAttributes=types)
-    for queue in MAIN, LATER:
-        target = {"worker": {"namespace": "default", "taskQueue": queue}}
-        site.rpc("CreateNexusEndpoint", spec={"name": queue, "target": target})
+    create_endpoints(site)
     site.cli("auth", "endpoint", "set", MAIN, "--caller=default")
     # The set has only the key's hash.
     site.create_key("expired", "read")

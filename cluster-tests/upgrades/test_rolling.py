@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 from temporalio import workflow
 from temporalio.api.enums.v1 import EventType
-from temporalio.api.operatorservice.v1 import CreateNexusEndpointRequest
 from temporalio.api.workflowservice.v1 import SignalWorkflowExecutionRequest
 from temporalio.client import RetryConfig, WorkflowUpdateRPCTimeoutOrCancelledError
 from temporalio.common import WorkflowIDReusePolicy
@@ -25,7 +24,7 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
-from application import LATER, LIMITED, MAIN, Collector, Order, echo, workers
+from application import LATER, LIMITED, MAIN, Collector, Order, create_endpoints, echo, workers
 from harness import NODES, PROGRAM, TIMEOUT, TRANSIENT_CODES, WORKFLOW_OPTIONS, Cluster, until
 
 QUEUE = "upgrade"
@@ -46,7 +45,7 @@ async def test_three_nodes_and_a_standby_are_upgraded_rolled_back_and_finalized(
     with Site(old, size=3) as primary, closing(Site(old, size=1, flags={"standby-of": bucket})) as standby:
         await primary.admin("backup", "schedule", f"--to={bucket}", "--continuous")
         standby.start(1)
-        await create_endpoints(await primary.connect())
+        create_endpoints(primary)
         load = Load()
         async with load.running(primary):
             await primary.admin("cluster", "health")
@@ -178,12 +177,6 @@ def assert_refuses_the_data(site, n, version, level):
     assert f"is at feature level {level}" in refusal
     assert "use a newer version" in refusal
     assert digests() == before
-
-
-async def create_endpoints(client):
-    for queue in MAIN, LATER:
-        spec = {"name": queue, "target": {"worker": {"namespace": "default", "task_queue": queue}}}
-        await client.operator_service.create_nexus_endpoint(CreateNexusEndpointRequest(spec=spec))
 
 
 async def open_order(client, id):
