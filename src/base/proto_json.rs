@@ -13,7 +13,7 @@ use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, MapAccess, SeqA
 /// once parsed.
 const VALUES_MAX: usize = 20_000;
 
-/// Built on first use, because it takes several megabytes.
+/// Built on first use, which takes about 50 ms. Most commands never need it, and a node builds it when it starts.
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(API_DESCRIPTORS.chain(OWN_DESCRIPTORS)).expect("the descriptors are valid")
 });

@@ -44,6 +44,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_raft::Groups;
+use bristlecone_runtime::Tasks;
 use bristlecone_storage::fatal::FatalError;
 use bristlecone_storage::vfs::RealVfs;
 use futures::future::BoxFuture;
@@ -59,6 +60,7 @@ pub use resources::Resources;
 use bristlecone_api::auth::Guard;
 use bristlecone_api::grpc::ApiService;
 use bristlecone_base::node_health::{Clocks, Disk, Health};
+use bristlecone_base::proto_json;
 use bristlecone_config::DynamicConfig;
 use bristlecone_diagnostics::node::{ClusterControl, NodeInfo};
 use bristlecone_engine::matching::Queues;
@@ -113,6 +115,7 @@ pub enum Ending {
 /// As for [`Env::system`] and [`start()`].
 pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Result<Node> {
     let lock = Env::lock(&config)?;
+    prepare_json(resources.tasks());
     // A file whose existence cannot be checked counts as present. Opening the directory then reports the error.
     let is_missing = |name| {
         config
@@ -141,6 +144,15 @@ pub async fn launch(mut config: NodeConfig, resources: &Resources) -> anyhow::Re
     ports.report("opening the state store");
     let env = resources.open(&config, lock).await?;
     start_on(ports, config, env).await
+}
+
+/// Builds the descriptors for JSON in the background. Otherwise the first call that needs them, such as the first
+/// failure of a Nexus handler, would block a runtime thread for about 50 ms, and later calls would overtake it.
+fn prepare_json(tasks: &Tasks) {
+    let builder = tasks.clone();
+    tasks.spawn(async move {
+        builder.without_disk(proto_json::pool).await;
+    });
 }
 
 /// Starts a node in the given environment.
