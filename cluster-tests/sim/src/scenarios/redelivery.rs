@@ -10,6 +10,7 @@ use bristlecone_engine::metadata::slots;
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::entity::EntityId;
 use bristlecone_proto::temporal::api::enums::v1::EventType;
+use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, RespondWorkflowTaskCompletedRequest, StartWorkflowExecutionRequest,
     TerminateWorkflowExecutionRequest,
@@ -238,5 +239,5 @@ async fn event_types(
         .into_inner()
         .history;
     let events = history.unwrap_or_default().events;
-    Ok(events.iter().map(|event| event.event_type()).collect())
+    Ok(events.iter().map(HistoryEvent::event_type).collect())
 }
