@@ -81,6 +81,7 @@ pub(super) async fn before_an_erasure(cluster: &TestCluster) -> anyhow::Result<(
     let tenant = register(cluster, &from).await?;
     let (sender, [receiver, _]) = signal_without_reply(cluster, &tenant, &from, &to).await?;
     leak_receipts(cluster, &tenant, &sender, [&from, &to, &other]).await?;
+    ensure!(receipts(&to) == 2, "each receiver must have a leaked receipt");
     let erase_and_expect = async |erasure_id, expected| {
         until("all members to erase", async || {
             let response = erase(cluster, &from, erasure_id).await;
