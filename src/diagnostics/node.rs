@@ -532,15 +532,7 @@ fn status_of_peer(node_id: u64, member: &MemberHealth, peers: &Peers) -> PeerSta
         Reachability::Disconnected => peer_status::Reachability::Disconnected,
         Reachability::Silent { .. } => peer_status::Reachability::Silent,
     };
-    let (link, relay) = match member.link {
-        Link::Direct => (peer_status::Link::Direct, 0),
-        Link::Indirect => (peer_status::Link::Indirect, 0),
-        Link::Relayed { relay } => (peer_status::Link::Relayed, relay),
-        Link::Broken { fault, .. } => match fault {
-            LinkFault::CannotDial => (peer_status::Link::CannotDial, 0),
-            LinkFault::NoHeartbeats => (peer_status::Link::NoHeartbeats, 0),
-        },
-    };
+    let (link, relay) = status_of_link(member.link, member.relay);
     PeerStatus {
         reachability: reachability.into(),
         last_seen_ms: peers.last_heard(node_id).map(age_ms),
@@ -550,6 +542,24 @@ fn status_of_peer(node_id: u64, member: &MemberHealth, peers: &Peers) -> PeerSta
         relay,
         condition: member.condition.clone(),
         stop_phase: member.stop_phase.into(),
+    }
+}
+
+/// Returns the state of a link for the status, and the node id of its relay or 0.
+///
+/// A fault of the outbound direction takes precedence, because only this node can report it. After a link has failed,
+/// this node often has its relay before the member's heartbeats arrive again.
+fn status_of_link(link: Link, relay: Option<u64>) -> (peer_status::Link, u64) {
+    let fault = match link {
+        Link::Broken { fault, .. } => Some(fault),
+        Link::Direct | Link::Indirect => None,
+    };
+    match (fault, relay) {
+        (Some(LinkFault::CannotDial), _) => (peer_status::Link::CannotDial, 0),
+        (_, Some(relay)) => (peer_status::Link::Relayed, relay),
+        (Some(LinkFault::NoHeartbeats), None) => (peer_status::Link::NoHeartbeats, 0),
+        (None, None) if link == Link::Direct => (peer_status::Link::Direct, 0),
+        (None, None) => (peer_status::Link::Indirect, 0),
     }
 }
 
@@ -569,6 +579,17 @@ fn size_on_disk(group_id: u64, counts: &BTreeMap<u64, u64>, disk_bytes: u64) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_relay_is_reported_while_the_heartbeats_of_the_member_are_missing() {
+        let unheard = Link::Broken {
+            fault: LinkFault::NoHeartbeats,
+            is_lasting: false,
+        };
+        assert_eq!(status_of_link(unheard, None), (peer_status::Link::NoHeartbeats, 0));
+        assert_eq!(status_of_link(unheard, Some(2)), (peer_status::Link::Relayed, 2));
+        assert_eq!(status_of_link(Link::Indirect, Some(2)), (peer_status::Link::Relayed, 2));
+    }
 
     #[test]
     fn the_size_of_a_replica_follows_its_rows_and_not_the_unreclaimed_space() {

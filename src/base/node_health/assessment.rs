@@ -192,6 +192,7 @@ impl Assessment {
         let own = MemberHealth {
             reachability: Reachability::Heard,
             link: Link::Direct,
+            relay: None,
             condition: Some(next.own_condition(self.health.own(), observed)),
             stop_phase: observed.stop_phase,
             unconnected: Vec::new(),
@@ -305,14 +306,13 @@ fn assess_peer(before: PeerTimes, peer: &PeerObservation, moment: Moment) -> (Me
         Some(LinkFault::NoHeartbeats)
     };
     let broken_since = fault.is_some().then(|| moment.continued(before.broken_since));
-    let link = match (fault, peer.relay) {
-        (Some(fault), _) => Link::Broken {
+    let link = match fault {
+        Some(fault) => Link::Broken {
             fault,
             is_lasting: !is_within(broken_since, LINK_GRACE),
         },
-        (None, Some(relay)) => Link::Relayed { relay },
-        (None, None) if peer.is_linked => Link::Direct,
-        (None, None) => Link::Indirect,
+        None if peer.is_linked && peer.relay.is_none() => Link::Direct,
+        None => Link::Indirect,
     };
 
     let announced = if is_within(announced_at, HEARTBEAT_TTL) {
@@ -323,6 +323,7 @@ fn assess_peer(before: PeerTimes, peer: &PeerObservation, moment: Moment) -> (Me
     let member = MemberHealth {
         reachability,
         link,
+        relay: peer.relay,
         condition: announced.map(|announced| announced.condition.clone()),
         stop_phase: peer.stop_phase,
         unconnected: announced.map_or_else(Vec::new, |announced| announced.unconnected.clone()),

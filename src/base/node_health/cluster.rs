@@ -26,6 +26,7 @@ static UNKNOWN: MemberHealth = MemberHealth {
         fault: LinkFault::NoHeartbeats,
         is_lasting: false,
     },
+    relay: None,
     condition: None,
     stop_phase: StopPhase::Running,
     unconnected: Vec::new(),
@@ -47,6 +48,9 @@ pub struct MemberHealth {
     pub reachability: Reachability,
     /// How this node and the member are connected.
     pub link: Link,
+    /// The node through which this node reaches the member, because it cannot connect directly. The other direction
+    /// may fail at the same time, so there can be a relay while the link is [`Link::Broken`].
+    pub relay: Option<u64>,
     /// What the member says about itself. `None` unless its current process has sent a recent heartbeat, which a
     /// process does only once it has started.
     pub condition: Option<Condition>,
@@ -79,13 +83,8 @@ pub enum Reachability {
 pub enum Link {
     /// Both nodes have dialled each other without a relay.
     Direct,
-    /// The member reaches this node through a relay, or a connection is being opened again.
+    /// At least one of the nodes reaches the other through a relay, or a connection is being opened again.
     Indirect,
-    /// This node reaches the member through another one.
-    Relayed {
-        /// The node id of that other member.
-        relay: u64,
-    },
     /// At least one direction does not work.
     Broken {
         /// The direction. If both fail, it is the outbound one.
@@ -184,7 +183,7 @@ impl MemberHealth {
     pub fn link_fault(&self) -> Option<LinkFault> {
         match self.link {
             Link::Broken { fault, .. } => Some(fault),
-            Link::Direct | Link::Indirect | Link::Relayed { .. } => None,
+            Link::Direct | Link::Indirect => None,
         }
     }
 

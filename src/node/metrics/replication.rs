@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use bristlecone_base::node_health::Link;
 use bristlecone_engine::metadata::MetaView;
 use bristlecone_proto::node::StatusReply;
 use bristlecone_proto::raft::GroupStatus;
@@ -41,7 +40,7 @@ impl ReplicationGauges {
         let reachable = health.live(view.present_nodes());
         for member in view.present_members().filter(|member| member.node_id != ctx.me) {
             let labels = [("peer", member.node_id.to_string()), ("peer_name", member.name.clone())];
-            let is_relayed = matches!(health.member(member.node_id).link, Link::Relayed { .. });
+            let is_relayed = health.member(member.node_id).relay.is_some();
             gauge!("peer_relayed", &labels).set(u8::from(is_relayed));
             gauge!("peer_reachable", &labels).set(u8::from(reachable.contains(&member.node_id)));
         }

@@ -222,7 +222,7 @@ fn each_kind_of_link_is_told_apart() {
     type Change = fn(&mut PeerObservation);
     let cases: [(Change, Link); 4] = [
         (|peer| peer.is_linked = false, Link::Indirect),
-        (|peer| peer.relay = Some(2), Link::Relayed { relay: 2 }),
+        (|peer| peer.relay = Some(2), Link::Indirect),
         (
             |peer| peer.dial_failed_at = peer.heard_at,
             broken(LinkFault::CannotDial, false),
@@ -236,6 +236,17 @@ fn each_kind_of_link_is_told_apart() {
         let member = observer.member(3);
         assert_eq!((member.reachability, member.link), (Reachability::Heard, link));
     }
+}
+
+#[test]
+fn a_relay_is_known_before_heartbeats_arrive() {
+    let mut observer = Observer::new();
+    observer.peer(3).relay = Some(2);
+    observer.peer(3).announcement = None;
+    observer.run(SECOND);
+    let member = observer.member(3);
+    assert_eq!(member.link_fault(), Some(LinkFault::NoHeartbeats));
+    assert_eq!(member.relay, Some(2));
 }
 
 #[test]
