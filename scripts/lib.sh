@@ -11,7 +11,7 @@ tools=$target/tools
 # shellcheck disable=SC2034 # used by the scripts that source this file
 temporal_cli=temporalio-cli=1.7.0
 # The compiler of the distributed binaries. Other builds accept any version from the rust-version in Cargo.toml on.
-release_rust=1.95.0
+release_rust=1.100.1
 # The Rust SDK's tests are a workspace of their own.
 # shellcheck disable=SC2034 # used by the scripts that source this file
 rust_sdk_manifest=$root/cluster-tests/sdk/rust/Cargo.toml
@@ -54,10 +54,10 @@ need_conda_program() {
 }
 
 need_rust() {
-  has cargo || die "cargo is missing: install a Rust toolchain (1.92 or newer) first"
+  has cargo || die "cargo is missing: install a Rust toolchain (1.100 or newer) first"
   local minor
   minor=$(rustc --version | sed -E 's/^rustc 1\.([0-9]+).*/\1/')
-  [ "$minor" -ge 92 ] || die "$(rustc --version) is too old: 1.92 or newer is needed"
+  [ "$minor" -ge 100 ] || die "$(rustc --version) is too old: 1.100 or newer is needed"
 }
 
 # need_release_rust TARGET: selects the compiler of the distributed binaries, with its library for TARGET. Unless that
@@ -76,7 +76,10 @@ need_release_rust() {
 
 # need_release_gcc CPU: installs a GCC for x86_64 or aarch64 that links against glibc 2.28.
 need_release_gcc() {
-  need_conda_program "$1-conda-linux-gnu-c++" "gxx_impl_linux-${1#x86_}=14.3.0" "sysroot_linux-${1#x86_}=2.28"
+  local version=16.2.0
+  # The build for Arm is tested only as a cross-build, with this version.
+  [ "$1" = x86_64 ] || version=15.2.0
+  need_conda_program "$1-conda-linux-gnu-c++" "gxx_impl_linux-${1#x86_}=$version" "sysroot_linux-${1#x86_}=2.28"
 }
 
 need_qemu() { has qemu-aarch64 || install_packages qemu-user; }
@@ -202,19 +205,27 @@ need_build_tools() {
   fi
 }
 
+# Fails, and says why, unless python3 is at least the version in .python-version.
+need_python3() {
+  local oldest
+  oldest=$(<"$root/.python-version")
+  python3 -c "import sys; sys.exit(sys.version_info < (${oldest/./, }))" 2>/dev/null && return
+  say "python3 is missing or too old: $oldest or newer is needed"
+  return 1
+}
+
 # need_virtualenv DIR REQUIREMENTS: creates a virtualenv if there is none, and adds these requirements to it.
 need_virtualenv() {
   local venv=$1 requirements=$2 installed
   installed=$venv/installed-$(cksum <"$requirements" | cut -d ' ' -f 1)
   [ ! -e "$installed" ] || return 0
-  [ -x "$venv/bin/pip" ] || python3 -m venv "$venv" ||
-    { install_packages python3-venv && python3 -m venv "$venv"; } || return
+  [ -x "$venv/bin/pip" ] || { need_python3 && python3 -m venv "$venv"; } || return
   "$venv/bin/pip" install --quiet --disable-pip-version-check --no-compile -r "$requirements" && touch "$installed"
 }
 
 # Installs the Python SDK and pytest in a virtualenv, and exports its interpreter as BRISTLECONE_PYTHON.
 need_python_sdk() {
-  has python3 && need_virtualenv "$tools/python" "$root/cluster-tests/harness/requirements.txt" || return
+  need_virtualenv "$tools/python" "$root/cluster-tests/harness/requirements.txt" || return
   # The SDK's sandbox re-imports modules for every workflow. Caching their bytecode halves the test time.
   unset PYTHONDONTWRITEBYTECODE
   export PYTHONPYCACHEPREFIX=$tools/pycache BRISTLECONE_PYTHON=$tools/python/bin/python

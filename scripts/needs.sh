@@ -72,7 +72,6 @@ need_nextest() {
 need_haproxy() { need_program haproxy; }
 need_nginx() { need_program nginx nginx-light; }
 need_openssl() { need_program openssl; }
-need_python3() { has python3; }
 need_spin() { need_program spin && need_program gcc; }
 need_strace() { need_program strace && strace -o /dev/null true; }
 need_prometheus() { need_program promtool prometheus && has prometheus; }
@@ -161,8 +160,7 @@ build_commit() (
   rm -rf "$dir" && mkdir -p "$dir/target/debug" && git -C "$root" archive "$commit" | tar -x -C "$dir" || exit
   # Cargo would take our crates of one commit for those of the other, so the builds share no directory. It tells
   # dependencies apart by their versions, so a copy of those saves time. If the copy fails, they are compiled again.
-  (cd "$target/debug" && tar -c --format=posix --exclude='*bristlecone*' .fingerprint build deps/lib* deps/*.d) |
-    tar -x -C "$dir/target/debug"
+  (cd "$target/debug" && tar -c --format=posix --exclude='*bristlecone*' build) | tar -x -C "$dir/target/debug"
   # The commit has a wrapper of its own, which would call ours as if it were the user's.
   if [ "${RUSTC_WRAPPER:-}" = "$root/scripts/rustc-wrapper" ]; then RUSTC_WRAPPER=${BRISTLECONE_RUSTC_WRAPPER:-}; fi
   # shellcheck disable=SC2016 # expanded by the inner shell

@@ -78,7 +78,7 @@ class MeasuredCluster(Cluster):
             try:
                 name = (thread / "comm").read_text().strip()
                 seconds[name] += int((thread / "schedstat").read_text().split()[0]) / 1e9
-            except (FileNotFoundError, ProcessLookupError):
+            except FileNotFoundError, ProcessLookupError:
                 # The thread has ended. Those of the stages never do.
                 continue
         return seconds

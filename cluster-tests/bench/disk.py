@@ -19,7 +19,7 @@ class Disk:
             self._directory = tempfile.TemporaryDirectory(prefix="disk-")
             program = Path(self._directory.name) / "slow-sync"
             source = Path(__file__).with_name("slow_sync.c")
-            subprocess.run([os.environ.get("CC", "cc"), "-O2", "-o", program, source], check=True)
+            subprocess.run([os.environ.get("CC", "cc"), "-std=gnu23", "-O2", "-o", program, source], check=True)
             self._counters = program.with_name("counters")
             self._counters.write_bytes(COUNTERS.pack(0, 0))
             self.wrapper = [program, str(round(1000 * sync_ms)), self._counters]

@@ -104,7 +104,8 @@ def pair(options):
             first = medians(rounds[sync_ms, rate, configurations[0].name])
             for configuration in configurations:
                 figures = medians(rounds[sync_ms, rate, configuration.name])
-                rows.append([f"+{sync_ms:g} ms", rate, configuration.name, *map(relative, figures, first)])
+                cells = map(relative, figures, first, strict=True)
+                rows.append([f"+{sync_ms:g} ms", rate, configuration.name, *cells])
     print()
     print(table(["Syncs", "Rate", "Configuration", "Median (ms)", "p99 (ms)", "Finished/s", "Server CPU-ms"], rows))
 

@@ -92,7 +92,7 @@ static void supervise(int listener, int server, int64_t delay, struct counters *
 
     struct pollfd events[] = {{server, POLLIN, 0}, {listener, received - released < HELD_MAX ? POLLIN : 0, 0}};
     struct timespec timeout = {left / SECOND, left % SECOND};
-    ppoll(events, 2, left > 0 ? &timeout : NULL, NULL);
+    ppoll(events, 2, left > 0 ? &timeout : nullptr, nullptr);
     if (events[0].revents) {
       return;
     }
@@ -110,7 +110,7 @@ int main(int count, char **arguments) {
     errx(2, "usage: slow-sync MICROSECONDS COUNTERS COMMAND...");
   }
   int file = open(arguments[2], O_RDWR | O_CLOEXEC);
-  struct counters *counters = mmap(NULL, sizeof *counters, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+  struct counters *counters = mmap(nullptr, sizeof *counters, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
   if (counters == MAP_FAILED) {
     err(1, "cannot map %s", arguments[2]);
   }

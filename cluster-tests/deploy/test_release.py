@@ -38,7 +38,7 @@ def test_code_that_is_copied_into_the_console_must_be_described(tmp_path):
 
 
 def test_the_actions_and_the_base_image_are_pinned():
-    workflows = "".join(path.read_text() for path in (ROOT / ".github/workflows").iterdir())
-    actions = re.findall(r"uses: (.*)", workflows)
+    workflows = "".join(path.read_text() for path in (ROOT / ".github").rglob("*.yml"))
+    actions = [action for action in re.findall(r"uses: (.*)", workflows) if not action.startswith("./")]
     assert actions and [action for action in actions if not re.fullmatch(r"\S+@[0-9a-f]{40} # v[\d.]+", action)] == []
     assert re.search(r"(?m)^ARG BASE_IMAGE=\S+@sha256:[0-9a-f]{64}$", (DEPLOY / "Containerfile").read_text())

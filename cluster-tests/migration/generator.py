@@ -151,7 +151,7 @@ class Member:
 
     id: str
     # The ids that it may start as children.
-    candidates: list["Member"] = field(default_factory=list)
+    candidates: list[Member] = field(default_factory=list)
     status: str | None = None
     progress: str | None = None
     # The number of the step that gave the run its input.
@@ -159,7 +159,7 @@ class Member:
     attempt: int = 1
     attempts_max: int = 1
     # The open children, with their parent close policies.
-    children: dict["Member", str] = field(default_factory=dict)
+    children: dict[Member, str] = field(default_factory=dict)
     # Whether a reset may reapply the run's signals, because they start no child and take little time.
     is_repeatable: bool = True
     # Whether its children were started before its reset.

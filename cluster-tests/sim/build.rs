@@ -9,6 +9,7 @@ fn main() {
     }
     for object in cc::Build::new()
         .file("src/seeded.c")
+        .std("gnu23")
         .opt_level(1)
         .compile_intermediates()
     {

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
@@ -349,9 +349,9 @@ pub fn server_binary() -> PathBuf {
         return path.into();
     }
     let test = std::env::current_exe().expect("locate the test binary");
-    let built = test.parent().and_then(Path::parent).map(|dir| dir.join("bristlecone"));
-    built
-        .filter(|path| path.exists())
+    test.ancestors()
+        .map(|dir| dir.join("bristlecone"))
+        .find(|path| path.is_file())
         .expect("there is no server: run the test with scripts/test")
 }
 

@@ -83,7 +83,8 @@ def run_in_the_past(release):
     """Runs this program again with an earlier clock, in namespaces of its own. Returns its exit code."""
     with tempfile.TemporaryDirectory() as scratch:
         library = Path(scratch, "skew.so")
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, ROOT / "cluster-tests/src/preload/skew.c"], check=True)
+        source = ROOT / "cluster-tests/src/preload/skew.c"
+        subprocess.run(["cc", "-std=gnu23", "-shared", "-fPIC", "-o", library, source], check=True)
         offset = Path(scratch, "offset")
         offset.write_bytes(bytes(8))
         move_clock(offset, DATE - datetime.now(UTC))

@@ -207,7 +207,7 @@ async fn transfer(group: &Group, body: Bytes) -> Result<Bytes, Status> {
             .handle_transfer_leader(request)
             .await
             .map_err(|_| Status::Stopped)?;
-        response.err().map(|error| error.to_string()).unwrap_or_default()
+        response.err().map_or_default(|error| error.to_string())
     };
     Ok(frame::response(&TransferResponse { rejection }))
 }

@@ -325,8 +325,7 @@ impl ArchiveLocations {
             .router
             .meta()
             .member(node)
-            .map(|member| member.name.clone())
-            .unwrap_or_default();
+            .map_or_default(|member| member.name.clone());
         match self
             .router
             .peers()

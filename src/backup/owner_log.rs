@@ -313,7 +313,7 @@ impl OwnerLog {
     ) -> BoxFuture<'a, Result<Ownership, Error>> {
         Box::pin(async move {
             let keys = self.sealing_keys(&entry.key_id)?;
-            entry.key_id = keys.as_ref().map(|keys| keys.id().to_string()).unwrap_or_default();
+            entry.key_id = keys.as_ref().map_or_default(|keys| keys.id().to_string());
             let key = format!("{DIR}/{}", entry.number);
             let sealed = frame::seal(&key, &entry.encode_to_vec(), keys.as_ref(), self.entropy.next())?;
 

@@ -322,10 +322,7 @@ pub(super) fn entries_between(segment: LogSegment, after: u64, until: u64) -> im
 
 /// Returns the segments with which the log of a group or of its ancestor continues after `at`.
 fn segments_after(plan: &GroupPlan, at: &GroupPosition) -> VecDeque<Part> {
-    let route = plan
-        .log(group_of(at))
-        .map(|log| log.route(at.index).0)
-        .unwrap_or_default();
+    let route = plan.log(group_of(at)).map_or_default(|log| log.route(at.index).0);
     route.into_iter().cloned().map(Part::Segment).collect()
 }
 

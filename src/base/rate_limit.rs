@@ -46,7 +46,7 @@ impl TokenBucket {
     pub fn try_take(&self, now: u64, rate: Rate) -> bool {
         let taken = self
             .full_at
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| {
                 (Self::delay_nanos(full_at, now, rate) == 0).then(|| Self::after_take(full_at, now, rate))
             });
         taken.is_ok()
@@ -84,9 +84,9 @@ impl TokenBucket {
 
     /// Applies `change` to `full_at` atomically, and returns the previous value.
     fn update(&self, change: impl Fn(u64) -> u64) -> u64 {
-        let (Ok(previous) | Err(previous)) =
-            self.full_at
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| Some(change(full_at)));
+        let (Ok(previous) | Err(previous)) = self
+            .full_at
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| Some(change(full_at)));
         previous
     }
 

@@ -111,7 +111,7 @@ struct FileProblem {
 impl FileProblem {
     /// Formats the problem as `file:line: severity: text`, which editors and CI systems recognize.
     fn text(&self) -> String {
-        let line = self.problem.line.map(|line| format!(":{line}")).unwrap_or_default();
+        let line = self.problem.line.map_or_default(|line| format!(":{line}"));
         let severity = format!("{:?}", self.problem.severity).to_lowercase();
         format!(
             "{}{line}: {severity}: {}",
@@ -273,7 +273,7 @@ fn check_values(flags: &Settings, mut file: Table, lines: &BTreeMap<String, usiz
             .filter(|(_, error)| error.as_ref() != Some(&message));
         // Prefer a key that the message names, then one whose removal leaves no error.
         let culprit = suspects.max_by_key(|(key, error)| (message.contains(&format!("--{key} ")), error.is_none()));
-        let key = culprit.map(|(key, _)| key.clone()).unwrap_or_default();
+        let key = culprit.map_or_default(|(key, _)| key.clone());
         problems.push(Problem::new(Severity::Error, lines.get(&key).copied(), &key, message));
         if file.remove(&key).is_none() {
             break;

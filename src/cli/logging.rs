@@ -85,7 +85,7 @@ fn log_panics() {
         let backtrace = std::backtrace::Backtrace::force_capture();
         let thread = std::thread::current();
         let message = bristlecone_runtime::panic_message(info.payload());
-        let location = info.location().map(ToString::to_string).unwrap_or_default();
+        let location = info.location().map_or_default(ToString::to_string);
         let was_idle = stdio::stderr().is_idle();
         tracing::error!(location, thread = thread.name().unwrap_or_default(), %backtrace, "panic: {message}");
         // A panic that cannot unwind aborts the process next, so wait for the line unless earlier lines are still

@@ -190,9 +190,8 @@ fn describe_commands(command: &mut Command, path: &str, described: &mut Vec<Desc
     let about = command
         .get_long_about()
         .or(command.get_about())
-        .map(ToString::to_string)
-        .unwrap_or_default();
-    let after_help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        .map_or_default(ToString::to_string);
+    let after_help = command.get_after_help().map_or_default(ToString::to_string);
     let is_listed = |arg: &&Arg| !arg.is_hide_set() && !matches!(arg.get_long(), Some("help"));
     let options = command.get_arguments().filter(is_listed).map(option_item).collect();
     let usage = command.render_usage().to_string();
@@ -221,10 +220,9 @@ fn option_item(arg: &Arg) -> String {
     let help = arg
         .get_long_help()
         .or(arg.get_help())
-        .map(ToString::to_string)
-        .unwrap_or_default();
+        .map_or_default(ToString::to_string);
     let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
-    let short = arg.get_short().map(|short| format!(", `-{short}`")).unwrap_or_default();
+    let short = arg.get_short().map_or_default(|short| format!(", `-{short}`"));
     let mut item = format!("- `{arg}`{short}: {}.", escape(help.trim_end_matches('.')));
     if arg.get_action().takes_values() {
         let values = arg.get_possible_values();
@@ -251,8 +249,7 @@ fn option_item(arg: &Arg) -> String {
 fn value_item(value: &PossibleValue) -> String {
     let help = value
         .get_help()
-        .map(|help| format!(" ({})", escape(&help.to_string())))
-        .unwrap_or_default();
+        .map_or_default(|help| format!(" ({})", escape(&help.to_string())));
     format!("`{}`{help}", value.get_name())
 }
 

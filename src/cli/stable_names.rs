@@ -152,14 +152,14 @@ fn current_names() -> Names {
 }
 
 fn add_command(names: &mut Names, command: &Command, path: &str) {
-    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let about = command.get_about().map_or_default(ToString::to_string);
     if command.is_hide_set() || command.get_name() == "help" || is_marked_unstable(&about) {
         return;
     }
 
     add(names, format!("command {path}"), []);
     for arg in command.get_arguments() {
-        let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+        let help = arg.get_help().map_or_default(ToString::to_string);
         // Many commands share these flags, so they are listed once. The help of each hidden one is in its sibling's.
         if arg.get_help_heading() == Some(connection::HEADING) {
             let long = arg.get_long().expect("a connection flag has a long name");

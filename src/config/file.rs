@@ -372,7 +372,7 @@ fn never_matches(key: &Key, constraints: &Constraints) -> Option<&'static str> {
 }
 
 fn task_type(value: &Value) -> Option<TaskType> {
-    let name = value.as_str().map(str::to_ascii_uppercase).unwrap_or_default();
+    let name = value.as_str().map_or_default(str::to_ascii_uppercase);
     match (name.strip_prefix("TASK_QUEUE_TYPE_").unwrap_or(&name), value.as_u64()) {
         ("WORKFLOW", _) | (_, Some(1)) => Some(TaskType::Workflow),
         ("ACTIVITY", _) | (_, Some(2)) => Some(TaskType::Activity),

@@ -341,7 +341,7 @@ mod tests {
 
     fn json_of(text: &str) -> Result<Value, String> {
         let root = parse(text, &mut Vec::new()).map_err(|problem| problem.message)?;
-        Ok(root.map(|root| root.to_json()).unwrap_or_default())
+        Ok(root.map_or_default(|root| root.to_json()))
     }
 
     #[test]

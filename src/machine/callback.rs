@@ -66,12 +66,10 @@ pub fn request_id(run_id: &str, number: i64) -> String {
 /// no credentials, so it may be logged.
 pub fn destination(callback: &Callback) -> String {
     match &callback.variant {
-        Some(callback::Variant::Nexus(nexus)) => Url::parse(&nexus.url)
-            .map(|url| {
-                let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
-                format!("{}://{}{port}", url.scheme(), url.host_str().unwrap_or_default())
-            })
-            .unwrap_or_default(),
+        Some(callback::Variant::Nexus(nexus)) => Url::parse(&nexus.url).map_or_default(|url| {
+            let port = url.port().map_or_default(|port| format!(":{port}"));
+            format!("{}://{}{port}", url.scheme(), url.host_str().unwrap_or_default())
+        }),
         Some(callback::Variant::NexusHandler(handler)) => format!("worker://{}", handler.task_queue_name),
         Some(callback::Variant::Internal(_)) | None => String::new(),
     }
@@ -159,7 +157,7 @@ fn registered(run: &Run) -> impl Iterator<Item = (i64, record::Callback)> {
     let rows = of_close(run).zip(requests).map(|(callback, request)| record::Callback {
         callback: Some(callback.clone()),
         registration_time: request.map_or(Some(timestamp(run.first_event_time)), |request| request.time),
-        request_id: request.map(|request| request.request_id.clone()).unwrap_or_default(),
+        request_id: request.map_or_default(|request| request.request_id.clone()),
         state: CallbackState::Standby.into(),
         ..record::Callback::default()
     });

@@ -356,7 +356,7 @@ fn finish(draft: Draft<'_>, run_id: &str) -> Step {
 fn progress(draft: &Draft<'_>, run_id: &str) -> Reply {
     let entity = draft.entity();
     let record = draft.record();
-    let current_run_id = record.map(|record| record.current_run_id.clone()).unwrap_or_default();
+    let current_run_id = record.map_or_default(|record| record.current_run_id.clone());
     let run = entity.any_run(if run_id.is_empty() { &current_run_id } else { run_id });
     let staged = run.filter(|run| run.head.is_staged);
     let visible = run.filter(|run| !run.head.is_staged);

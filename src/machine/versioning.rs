@@ -113,7 +113,7 @@ pub fn version_string(version: &WorkerDeploymentVersion) -> String {
 
 /// Formats a version as `name:build`, and `None` as the empty string.
 pub fn version_or_empty(version: Option<&WorkerDeploymentVersion>) -> String {
-    version.map(version_string).unwrap_or_default()
+    version.map_or_default(version_string)
 }
 
 /// Formats a version for the API's deprecated fields: `name.build`, or [`UNVERSIONED`] for `None`.

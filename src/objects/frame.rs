@@ -169,7 +169,7 @@ pub fn open(name: &str, object: &[u8], keys: Option<&Keys>) -> Result<Bytes, Err
 
 /// Returns the checksum with which `object` ends, without verifying it.
 pub fn stored_checksum(object: &[u8]) -> &[u8] {
-    split(object).map(|(_, _, checksum)| checksum).unwrap_or_default()
+    split(object).map_or_default(|(_, _, checksum)| checksum)
 }
 
 impl Header {

@@ -16,6 +16,5 @@ pub(super) fn suggestion(written: &str, known: &[&str]) -> String {
     find(&|name| name == written)
         .or_else(|| find(&|name| name.ends_with(&written)))
         .or_else(|| find(&|name| strsim::normalized_damerau_levenshtein(name, &written) >= SIMILARITY_MIN))
-        .map(|name| format!(" (did you mean '{name}'?)"))
-        .unwrap_or_default()
+        .map_or_default(|name| format!(" (did you mean '{name}'?)"))
 }

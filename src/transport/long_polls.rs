@@ -54,7 +54,7 @@ impl LongPoll {
             _ => return None,
         };
         Some(Self {
-            namespace_id: entity.map(|entity| entity.namespace_id.clone()).unwrap_or_default(),
+            namespace_id: entity.map_or_default(|entity| entity.namespace_id.clone()),
             bytes,
         })
     }

@@ -218,8 +218,7 @@ impl Peers {
         self.peers
             .read()
             .get(&node_id)
-            .map(|peer| peer.peer_state.round_trip())
-            .unwrap_or_default()
+            .map_or_default(|peer| peer.peer_state.round_trip())
     }
 
     /// Returns the round-trip time to the farthest node.

@@ -103,7 +103,7 @@ def preload(name, directory, **variables):
     """Returns the environment in which a process uses a library of `cluster-tests/src/preload`."""
     library = directory / f"{name}.so"
     if not library.exists():
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, PRELOADS / f"{name}.c"], check=True)
+        subprocess.run(["cc", "-std=gnu23", "-shared", "-fPIC", "-o", library, PRELOADS / f"{name}.c"], check=True)
     return {"LD_PRELOAD": str(library)} | {variable: str(value) for variable, value in variables.items()}
 
 

@@ -438,7 +438,7 @@ impl Run<'_> {
         loop {
             let mut service = self.world.service(rng);
             let polled = service.poll_workflow_task_queue(timed(poll.clone())).await;
-            let task = polled.map(tonic::Response::into_inner).unwrap_or_default();
+            let task = polled.map_or_default(tonic::Response::into_inner);
             let Some(execution) = task.workflow_execution else {
                 sleep(Duration::from_millis(200)).await;
                 continue;

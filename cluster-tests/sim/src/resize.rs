@@ -52,7 +52,7 @@ pub async fn leave(world: Arc<World>, node: Arc<SimNode>) {
     while world.node(node.number).is_some() {
         // A waiting call polls all nodes, which would take most of the run's CPU time.
         let is_moving = |(node_id, asked): &(u64, Arc<SimNode>)| {
-            let view = asked.up().map(|up| up.internals.meta.view()).unwrap_or_default();
+            let view = asked.up().map_or_default(|up| up.internals.meta.view());
             view.state_of(*node_id) == State::Leaving && view.shards().any(|shard| shard.replicas.contains(node_id))
         };
         if let Some((node_id, asked)) = node.id().zip(newest_running(&world)).filter(|call| !is_moving(call)) {

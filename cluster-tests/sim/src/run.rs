@@ -118,7 +118,7 @@ async fn phases(world: &Arc<World>) -> Option<String> {
         let replicas = Arc::clone(&replicas);
         async move {
             let mut every = interval(Duration::from_millis(100));
-            for tick in 0_u64.. {
+            for tick in 0..=u64::MAX {
                 every.tick().await;
                 replicas.sample(&world);
                 ownership::sample(&world);

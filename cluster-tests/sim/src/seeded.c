@@ -24,7 +24,7 @@ ssize_t getrandom(void *buffer, size_t length, unsigned flags) {
   if (source == UNKNOWN) {
     const char *seed = getenv("BRISTLECONE_SIM_SEED");
     source = seed ? SEEDED : SYSTEM;
-    state = seed ? strtoull(seed, NULL, 10) : 0;
+    state = seed ? strtoull(seed, nullptr, 10) : 0;
   }
   if (source == SYSTEM) {
     return syscall(SYS_getrandom, buffer, length, flags);

@@ -176,8 +176,7 @@ impl SimTemporal {
             .view();
         let namespace_id = view
             .namespace(NAMESPACE)
-            .map(|entry| entry.record.id.clone())
-            .unwrap_or_default();
+            .map_or_default(|entry| entry.record.id.clone());
         let id = EntityId::new(&namespace_id, "", EntityKind::Workflow, &execution.workflow_id);
         let slot = keys::slot_of(&namespace_id, &execution.workflow_id);
         // The store may be behind the node's responses.

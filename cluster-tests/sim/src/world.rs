@@ -117,8 +117,7 @@ impl World {
             .filter_map(|node| Some(node.up()?.internals.meta.view()));
         views
             .max_by_key(|view| view.index)
-            .map(|view| view.shards().cloned().collect())
-            .unwrap_or_default()
+            .map_or_default(|view| view.shards().cloned().collect())
     }
 
     /// Adds a machine and starts a node on it.

@@ -113,7 +113,7 @@ fn preload(node: &mut Node, code: &str, variable: &str) -> PathBuf {
         .and_then(|()| fs::write(&source, code))
         .expect("write to the temporary directory");
     let built = Command::new("cc")
-        .args(["-shared", "-fPIC", "-O1", "-o"])
+        .args(["-std=gnu23", "-shared", "-fPIC", "-O1", "-o"])
         .arg(&library)
         .arg(&source)
         .output();

@@ -16,7 +16,7 @@ typedef int lookup(const char *, const char *, const struct addrinfo *, struct a
 int getaddrinfo(const char *name, const char *service, const struct addrinfo *hints, struct addrinfo **result) {
   lookup *real = (lookup *)dlsym(RTLD_NEXT, "getaddrinfo");
   const char *path = getenv("NAMES_FILE");
-  FILE *file = name && path ? fopen(path, "re") : NULL;
+  FILE *file = name && path ? fopen(path, "re") : nullptr;
   char listed[256], address[256];
   long millis;
   int found = 0;
@@ -36,7 +36,7 @@ int getaddrinfo(const char *name, const char *service, const struct addrinfo *hi
     return EAI_AGAIN;
   }
   char *rest;
-  for (char *one = strtok_r(address, ",", &rest); one; one = strtok_r(NULL, ",", &rest)) {
+  for (char *one = strtok_r(address, ",", &rest); one; one = strtok_r(nullptr, ",", &rest)) {
     int error = real(one, service, hints, result);
     if (error != 0) {
       return error;

@@ -13,10 +13,10 @@
 
 static const volatile int64_t *offset;
 
-__attribute__((constructor)) static void begin(void) {
+[[gnu::constructor]] static void begin(void) {
   const char *path = getenv("SKEW_FILE");
   int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
-  void *mapped = file < 0 ? MAP_FAILED : mmap(NULL, sizeof(int64_t), PROT_READ, MAP_SHARED, file, 0);
+  void *mapped = file < 0 ? MAP_FAILED : mmap(nullptr, sizeof(int64_t), PROT_READ, MAP_SHARED, file, 0);
   if (mapped == MAP_FAILED) {
     abort();
   }

@@ -18,7 +18,7 @@ int fdatasync(int file) {
       errno = EIO;
       return -1;
     }
-    nanosleep(&(struct timespec){delay / 1000, delay % 1000 * 1000000}, NULL);
+    nanosleep(&(struct timespec){delay / 1000, delay % 1000 * 1000000}, nullptr);
   }
   return (int)syscall(SYS_fdatasync, file);
 }

@@ -398,7 +398,7 @@ fn draw_attack(targets: &Targets, rng: &mut StdRng) -> Attack {
 /// Returns a request, and whether it is compressed.
 fn draw_message(call: &Call, rng: &mut StdRng) -> (bool, Vec<u8>) {
     let is_grpc = call.port == Port::Grpc;
-    let paths = call.input.as_ref().map(filters::paths).unwrap_or_default();
+    let paths = call.input.as_ref().map_or_default(filters::paths);
     if let Some(path) = paths.choose(rng)
         && rng.random_bool(0.7)
     {

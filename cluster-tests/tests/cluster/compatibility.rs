@@ -518,7 +518,7 @@ async fn graceful_stop_logs_no_errors(cluster: &mut Cluster) {
     let mut writers = tokio::task::JoinSet::new();
     for (number, api) in Api::per_node(&cluster.addresses()).into_iter().enumerate() {
         writers.spawn(async move {
-            for round in 0.. {
+            for round in 0..=u64::MAX {
                 let id = format!("busy-{number}-{round}");
                 drop(api.start(&id, "Busy", "unpolled", &(), &id).await);
             }

@@ -273,11 +273,7 @@ async fn rejects_removal_that_would_break_a_quorum() {
         RECOVERY_TIMEOUT,
         || async {
             let status = cluster.status().await?;
-            let voters = |group| {
-                leader_of(&status, group)
-                    .map(|(_, group)| group.voters.clone())
-                    .unwrap_or_default()
-            };
+            let voters = |group| leader_of(&status, group).map_or_default(|(_, group)| group.voters.clone());
             let held = |node: &u64| {
                 status
                     .shards

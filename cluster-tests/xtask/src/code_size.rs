@@ -131,10 +131,12 @@ fn find_copies(crates: &Crates) -> Vec<String> {
     }
 
     for method in ["merge_field", "encode_raw"] {
-        let codec = format!("::HistoryEvent as prost::message::Message>::{method}");
-        let functions = crates.values().flatten();
-        let copies = functions
-            .filter(|function| function.bytes.is_some() && function.name.contains(&codec))
+        let copies = crates
+            .values()
+            .flatten()
+            .filter(|function| function.bytes.is_some())
+            .filter_map(|function| parse_codec(&function.name))
+            .filter(|(message, name)| message.ends_with("::HistoryEvent") && *name == method)
             .count();
         if copies != 1 {
             problems.push(format!(
@@ -170,8 +172,20 @@ fn kilobytes(functions: &[Function]) -> u64 {
     functions.iter().filter_map(|function| function.bytes).sum::<u64>() / 1000
 }
 
+/// Returns the message and the name of a method of prost's `Message`. Returns `None` for any other function, including
+/// one that has such a method in its type arguments.
+fn parse_codec(function: &str) -> Option<(&str, &str)> {
+    let (message, rest) = function
+        .strip_prefix('<')?
+        .split_once(" as prost::message::Message>::")?;
+    if message.contains('<') || rest.contains("{closure") {
+        return None;
+    }
+    Some((message, rest.split("::").next()?))
+}
+
 fn is_large_codec(function: &str) -> bool {
-    let Some((message, method)) = function.split_once(" as prost::message::Message>::") else {
+    let Some((message, method)) = parse_codec(function) else {
         return false;
     };
     let large_messages = [
@@ -218,6 +232,14 @@ mod tests {
         );
         assert!(find_growth(&crates, "api 1000").unwrap().is_empty());
         assert!(find_growth(&crates, "api 999").unwrap()[0].starts_with("api has grown from 999 to 1200 kB"));
+    }
+
+    #[test]
+    fn a_codec_in_a_type_argument_is_no_copy() {
+        let codec = "<v1::Event as prost::message::Message>::merge_field::<Reader>";
+        assert_eq!(parse_codec(codec), Some(("v1::Event", "merge_field")));
+        assert_eq!(parse_codec(&format!("<Result<(), Error>>::map_err::<{codec}>")), None);
+        assert_eq!(parse_codec(&format!("{codec}::{{closure#0}}")), None);
     }
 
     #[test]

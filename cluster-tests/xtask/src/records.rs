@@ -84,7 +84,7 @@ impl Records {
     /// Runs a command, records its cost, and returns whether it succeeded.
     pub fn run_measured(&self, name: &str, command: &mut Command) -> Result<bool> {
         let began = Instant::now();
-        let mut child = command.spawn().with_context(|| format!("cannot start {name}"))?;
+        let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
         let exit = child.wait4()?;
 
         let user = exit.rusage.utime.as_secs_f64();

@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn tells_the_run_of_a_test_from_a_listing() {
-        let program = Path::new("target/debug/deps/api_fuzz-0123abcd");
+        let program = Path::new("out/api_fuzz-0123abcd");
         let run = ["--exact", "hostile::tier_ci::alone", "--nocapture"].map(String::from);
         let list = ["--list", "--format", "terse"].map(String::from);
         assert_eq!(named_test(program, &run).unwrap().unwrap().name, "api_fuzz/hostile");

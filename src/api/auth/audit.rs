@@ -349,10 +349,9 @@ impl AuditLog {
                 .collect(),
             caller: event
                 .claims
-                .map(|claims| bounded(&claims.subject, NAME_BYTES_MAX))
-                .unwrap_or_default(),
+                .map_or_default(|claims| bounded(&claims.subject, NAME_BYTES_MAX)),
             auth: event.claims.map_or("none", |claims| claims.method),
-            remote: event.remote.map(|address| address.to_string()).unwrap_or_default(),
+            remote: event.remote.map_or_default(|address| address.to_string()),
             reason: event.reason.to_owned(),
             dropped_before: self.dropped.0.swap(0, Ordering::Relaxed),
             tenant: event.tenant,

@@ -74,10 +74,7 @@ impl Sessions {
 
     /// Returns the console's part of the auth configuration that is in effect.
     pub fn settings(&self) -> ConsoleSettings {
-        self.mapper
-            .as_ref()
-            .map(|mapper| mapper.console_settings())
-            .unwrap_or_default()
+        self.mapper.as_ref().map_or_default(|mapper| mapper.console_settings())
     }
 
     /// Gives a request its session's credential as an `Authorization` header, unless it has a bearer token of its own.
@@ -283,7 +280,7 @@ impl Sessions {
             "signedIn": claims.is_some(),
             "subject": claims.map_or("", |claims| claims.subject.as_str()),
             "method": claims.map_or("", |claims| claims.method),
-            "permissions": claims.map(Claims::permissions).unwrap_or_default(),
+            "permissions": claims.map_or_default(Claims::permissions),
             "reason": reason,
             "sso": self.settings().sso.is_some(),
             "codecEndpoint": self.site.options.codec_endpoint().unwrap_or_default(),

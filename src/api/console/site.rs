@@ -47,10 +47,7 @@ pub(super) enum Target<'a> {
 
 impl Site {
     pub fn new(options: ConsoleOptions) -> Self {
-        let codec = options
-            .codec_origin()
-            .map(|origin| format!(" {origin}"))
-            .unwrap_or_default();
+        let codec = options.codec_origin().map_or_default(|origin| format!(" {origin}"));
         let policy = format!(
             "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
              connect-src 'self'{codec}; base-uri 'self'; form-action 'self'; frame-ancestors 'none'; \

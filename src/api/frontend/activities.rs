@@ -119,7 +119,7 @@ pub(super) fn list_entry(run: WorkflowExecutionInfo) -> ActivityExecutionListInf
             .to_owned(),
         run_id: execution.run_id,
         activity_type: Some(ActivityType {
-            name: run.r#type.map(|t| t.name).unwrap_or_default(),
+            name: run.r#type.map_or_default(|t| t.name),
         }),
         schedule_time: run.start_time,
         close_time: run.close_time,

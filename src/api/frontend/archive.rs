@@ -120,7 +120,7 @@ impl Frontend {
         let executions = page.hits.into_iter().filter_map(info).collect();
         Ok(Page {
             executions,
-            next_page_token: page.next.map(seal).unwrap_or_default(),
+            next_page_token: page.next.map_or_default(seal),
         })
     }
 
@@ -252,7 +252,7 @@ impl HistorySource for History {
             .map_err(rejection)?
             .into_iter()
             .next();
-        let encoded = first.as_ref().map(|batch| batch.events.clone()).unwrap_or_default();
+        let encoded = first.as_ref().map_or_default(|batch| batch.events.clone());
         let _decoded = memory::scratch(memory::weigh_encoded::<history::History>(&encoded) - encoded.len())?;
         let first = first.and_then(|batch| history::History::decode(batch.events).ok()?.events.into_iter().next());
         let serialization_context = match first.and_then(|event| event.attributes) {

@@ -437,8 +437,7 @@ impl Frontend {
         let namespace_id = self
             .meta()
             .namespace(namespace)
-            .map(|entry| entry.record.id.clone())
-            .unwrap_or_default();
+            .map_or_default(|entry| entry.record.id.clone());
         let empty = HistoryPageToken {
             next_event_id: 1,
             end_event_id: 1,
@@ -527,7 +526,7 @@ fn seal(page: Page, raw: bool, source: &impl HistorySource, tokens: &Tokens) -> 
         archived_close_time: source.archived_close_time(),
         ..token
     });
-    let next_page_token = next.map(|token| tokens.seal(&token)).unwrap_or_default();
+    let next_page_token = next.map_or_default(|token| tokens.seal(&token));
     let blob = |data| DataBlob {
         encoding_type: EncodingType::Proto3.into(),
         data,

@@ -66,7 +66,7 @@ pub(super) fn list_entry(run: WorkflowExecutionInfo) -> NexusOperationExecutionL
         run_id: execution.run_id,
         endpoint,
         service,
-        operation: run.r#type.map(|operation| operation.name).unwrap_or_default(),
+        operation: run.r#type.map_or_default(|operation| operation.name),
         schedule_time: run.start_time,
         close_time: run.close_time,
         status: status.into(),

@@ -115,10 +115,7 @@ fn collect_names<'a>(expr: &'a Expr, names: &mut Vec<&'a str>) {
 
 /// Converts a schedule's visibility record into its list entry. `now` is in Unix nanoseconds.
 pub(super) fn list_entry(record: WorkflowExecutionInfo, namespace_id: &str, now: i64) -> ScheduleListEntry {
-    let workflow_id = record
-        .execution
-        .map(|execution| execution.workflow_id)
-        .unwrap_or_default();
+    let workflow_id = record.execution.map_or_default(|execution| execution.workflow_id);
     let schedule_id = EntityKind::Schedule
         .business_id_in(&workflow_id)
         .unwrap_or(&workflow_id)

@@ -142,7 +142,7 @@ impl Frontend {
                 is_accepted,
             });
             match start {
-                _ if is_accepted => return std::future::pending().await,
+                _ if is_accepted => std::future::pending().await,
                 Some(key) => self.started_runs().insert(key, status.run_id),
                 None => {}
             }

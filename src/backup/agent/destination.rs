@@ -154,7 +154,7 @@ impl BackupAgent {
             notes.extend(storage_note);
             let mut reports = access.able;
             reports.extend(access.outsiders);
-            let key_id = reports.values().next().map(current_key).unwrap_or_default().to_string();
+            let key_id = reports.values().next().map_or_default(current_key).to_string();
             if reports.values().any(|report| current_key(report) != key_id) {
                 return Err(reply::failed_precondition(format!(
                     "the nodes have different backup keys ({}); start all of them with the same --backup-key-file",

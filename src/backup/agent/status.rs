@@ -119,8 +119,7 @@ pub fn restorable(state: &State, nodes: &BTreeMap<u64, NodeReport>) -> Vec<(Unix
     state
         .progress
         .as_ref()
-        .map(|progress| restorable_periods(progress, stored_until))
-        .unwrap_or_default()
+        .map_or_default(|progress| restorable_periods(progress, stored_until))
 }
 
 /// Describes the damage that affects the newest restore point, or that was found in the last day.

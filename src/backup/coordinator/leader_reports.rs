@@ -86,7 +86,7 @@ impl Session<'_> {
         let mut silent = BTreeSet::new();
         while let Some((node, reply)) = replies.next().await {
             silent.extend(reply.is_err().then_some(node));
-            for led in reply.map(|reply| reply.groups).unwrap_or_default() {
+            for led in reply.map_or_default(|reply| reply.groups) {
                 let id = group_of(&led);
                 if groups.get(&id).is_none_or(|(_, known)| known.term < led.term) {
                     groups.insert(id, (node, led));

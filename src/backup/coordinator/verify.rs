@@ -60,7 +60,7 @@ impl Session<'_> {
         let mut verifying = Backoff::default();
         let mut pruning = Backoff::default();
         let mut next_listing = Instant::now();
-        for round in 0_u64.. {
+        for round in 0..=u64::MAX {
             let tick = self.agent.settings().point_interval();
             sleep(tick).await;
             let progress = self.read(|catalog| catalog.progress().clone());
@@ -307,7 +307,7 @@ impl Session<'_> {
             .last()
             .map(|point| point.time)
             .or(base.next);
-        let reason = verified.faults.first().map(Error::to_string).unwrap_or_default();
+        let reason = verified.faults.first().map_or_default(Error::to_string);
         Ok(Some(Gap {
             from: from.map(timestamp),
             until: until.map(timestamp),

@@ -168,12 +168,7 @@ impl Source {
     }
 
     async fn copy_chunk(&self, upload: &mut Upload, bytes: usize) {
-        let from = upload
-            .shard
-            .chunks
-            .last()
-            .map(|chunk| chunk.end_key.clone())
-            .unwrap_or_default();
+        let from = upload.shard.chunks.last().map_or_default(|chunk| chunk.end_key.clone());
         let cut = cut_chunk(&self.store, SHARD.group_id, &from, bytes).unwrap();
         upload.is_complete = cut.is_last;
         upload

@@ -73,7 +73,7 @@ impl Default for History {
 impl History {
     /// Returns the position from which to ask a node for samples.
     pub fn cursor(&self, node_id: u64) -> SampleCursor {
-        self.nodes.get(&node_id).map(|node| node.next).unwrap_or_default()
+        self.nodes.get(&node_id).map_or_default(|node| node.next)
     }
 
     /// Adds the samples that have just arrived from a node.

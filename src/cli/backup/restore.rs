@@ -279,8 +279,7 @@ impl Args {
         let dir = self.data_dir.display();
         let gap = self
             .gap(point)
-            .map(|gap| format!(" ({} before --at)", format_gap(gap)))
-            .unwrap_or_default();
+            .map_or_default(|gap| format!(" ({} before --at)", format_gap(gap)));
         let mut lines = vec![
             format!(
                 "restored point {} of cluster {} into {dir}",

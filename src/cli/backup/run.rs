@@ -43,7 +43,7 @@ pub(crate) struct Args {
 
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     let request = RunBackupRequest {
-        destination: args.to.map(|uri| uri.to_string()).unwrap_or_default(),
+        destination: args.to.map_or_default(|uri| uri.to_string()),
         full: args.full,
     };
     let mut admin = args.target.connect(CHECK_TIMEOUT).await?;

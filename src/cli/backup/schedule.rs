@@ -50,7 +50,7 @@ pub(crate) struct Args {
 pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
     // For each duration, 0 selects the server's default.
     let request = ScheduleBackupRequest {
-        destination: args.to.map(|uri| uri.to_string()).unwrap_or_default(),
+        destination: args.to.map_or_default(|uri| uri.to_string()),
         every_seconds: args.every.unwrap_or(0),
         continuous: args.continuous,
         keep_seconds: args.keep.unwrap_or(0),

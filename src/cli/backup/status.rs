@@ -375,7 +375,7 @@ impl PointView {
         } = point;
         Self {
             id,
-            time: at.map(time).unwrap_or_default(),
+            time: at.map_or_default(time),
             base: base_id,
             full: has_new_base,
             stored_bytes,

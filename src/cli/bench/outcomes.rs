@@ -274,8 +274,7 @@ impl Outcomes {
         self.inner
             .lock()
             .at(number)
-            .map(|workflow| workflow.run_id.clone())
-            .unwrap_or_default()
+            .map_or_default(|workflow| workflow.run_id.clone())
     }
 }
 

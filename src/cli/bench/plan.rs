@@ -132,8 +132,7 @@ impl Scenario {
     /// Returns the scenario's name on the command line.
     pub fn name(self) -> String {
         self.to_possible_value()
-            .map(|value| value.get_name().to_string())
-            .unwrap_or_default()
+            .map_or_default(|value| value.get_name().to_string())
     }
 }
 

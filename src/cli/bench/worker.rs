@@ -72,7 +72,7 @@ impl Workers {
             sticky_queue: format!("{}-sticky", plan.queue),
             identity: format!("bristlecone-bench-{}", plan.run),
             deployment: config.versioning.map(|_| deployment::options(plan)),
-            behavior: config.versioning.map(VersioningBehavior::from).unwrap_or_default(),
+            behavior: config.versioning.map_or_default(VersioningBehavior::from),
             concurrency: config.pollers as u64,
         };
         let mut tasks = JoinSet::new();
@@ -290,8 +290,7 @@ impl Worker {
         let events = task
             .history
             .as_ref()
-            .map(|history| history.events.as_slice())
-            .unwrap_or_default();
+            .map_or_default(|history| history.events.as_slice());
         let whole = events.first().is_none_or(|event| event.event_id == 1);
         let known = self.cache.as_ref().and_then(|cache| cache.lock().get(run_id).copied());
         let mut progress = match (whole, known) {

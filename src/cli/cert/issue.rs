@@ -98,8 +98,7 @@ fn current_hosts(path: &Path) -> anyhow::Result<Vec<String>> {
         .pem(path)
         .describe()?
         .first()
-        .map(CertificateInfo::hosts)
-        .unwrap_or_default())
+        .map_or_default(CertificateInfo::hosts))
 }
 
 /// Accepts names that are also safe as file names.

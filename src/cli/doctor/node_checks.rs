@@ -134,7 +134,7 @@ pub(super) fn permissions(mode: u32) -> Check {
 
 pub(super) fn open_files(OpenFiles { limit, used }: OpenFiles) -> Check {
     const REMEDY: &str = "Raise the hard limit (ulimit -n, or LimitNOFILE in systemd), and restart the node.";
-    let measured = format!("limit {limit}") + &used.map(|used| format!(", {used} in use")).unwrap_or_default();
+    let measured = format!("limit {limit}") + &used.map_or_default(|used| format!(", {used} in use"));
     let uses = |percent| used > Some(share(limit, percent));
     Check::new(
         "open-files",

@@ -90,7 +90,7 @@ async fn measure(dir: &Path, node: Option<&NodeConfig>) -> Measurements {
         open_files: measured.open_files.map(|files| OpenFiles { used: None, ..files }),
         memory: node.and(measured.memory).map(|memory| Memory { resident: 0, ..memory }),
         protection: node.and(measured.protection),
-        certificates: node.map(certificates).unwrap_or_default(),
+        certificates: node.map_or_default(certificates),
         ..measured
     }
 }

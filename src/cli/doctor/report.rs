@@ -122,8 +122,7 @@ impl Check {
         let place = self
             .node
             .as_deref()
-            .map(|node| format!(" on {}", printable(node)))
-            .unwrap_or_default();
+            .map_or_default(|node| format!(" on {}", printable(node)));
         writeln!(
             f,
             "\n{}: {}{place}: {}",

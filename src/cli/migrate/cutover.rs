@@ -86,7 +86,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<Outcome> {
             && !migration.has_paused_schedules
     };
     let status = status::wait(target, status, has_ended).await?;
-    let failure = status.migration.as_ref().map(cutover_of).unwrap_or_default().failure;
+    let failure = status.migration.as_ref().map_or_default(cutover_of).failure;
     status::print(target.output, &[status]);
     Ok(if failure.is_empty() {
         Outcome::Done

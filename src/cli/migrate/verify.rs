@@ -49,7 +49,7 @@ pub(super) async fn run(Args { workflow_ids, scope }: Args) -> anyhow::Result<Ou
         verification_of(migration).number >= number && verification_of(migration).finished.is_some()
     })
     .await?;
-    let result = status.migration.as_ref().map(verification_of).unwrap_or_default();
+    let result = status.migration.as_ref().map_or_default(verification_of);
     status::print(target.output, &[status]);
     Ok(if result.runs_different == 0 && result.failure.is_empty() {
         Outcome::Done

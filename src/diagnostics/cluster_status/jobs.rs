@@ -66,7 +66,7 @@ pub(super) fn all(status: &ClusterStatusResponse, groups: &[GroupView], is_held:
             last_success_seconds: reports().filter_map(|report| age(report.last_success_time)).min(),
             last_error_seconds: age(failed.last_error_time),
             last_error: failed.last_error.clone(),
-            progress: running.map(|report| report.progress.clone()).unwrap_or_default(),
+            progress: running.map_or_default(|report| report.progress.clone()),
             has_own_warnings: job.has_own_warnings(),
         })
     };

@@ -51,8 +51,8 @@ fn group(view: &ClusterView, group: &GroupView) -> Group {
         term: group.term,
         quorum_lost: group.quorum_lost,
         replicas: replicas.collect(),
-        current_move: current_move.map(|of| of.describe(view)).unwrap_or_default(),
-        current_split: split.map(ToString::to_string).unwrap_or_default(),
+        current_move: current_move.map_or_default(|of| of.describe(view)),
+        current_split: split.map_or_default(ToString::to_string),
     }
 }
 

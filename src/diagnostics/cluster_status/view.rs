@@ -459,7 +459,7 @@ impl GroupView {
                 .iter()
                 .max_by_key(|(_, group)| (group.term, group.applied_index))
         });
-        let best = best.map(|(_, group)| (*group).clone()).unwrap_or_default();
+        let best = best.map_or_default(|(_, group)| (*group).clone());
 
         let state = |node| replica_state(&best, node, [id, mapped], status);
         let (voter_sets, redundancy) = redundancy(&best, id != mapped, shard, status, state);
@@ -550,7 +550,7 @@ impl GroupView {
                 .values()
                 .flat_map(|reply| &reply.repair)
                 .any(|own| own.disputed_groups.contains(&id)),
-            problem: led.map(|led| led.problem.clone()).unwrap_or_default(),
+            problem: led.map_or_default(|led| led.problem.clone()),
             quarantined_workflows: led.map_or(0, |led| led.quarantined_count),
             data_bytes: led.map(|led| led.data_bytes),
             load: led.map(|led| led.load),

@@ -103,12 +103,12 @@ impl Inspector {
                 physical: platform::physical_memory_bytes(),
                 resident: platform::resident_bytes(),
             }),
-            dynamic_config: dynamic.as_deref().map(settings::dynamic).unwrap_or_default(),
+            dynamic_config: dynamic.as_deref().map_or_default(settings::dynamic),
             ..Measurements::default()
         });
         let (disk, rest) = futures::join!(disk, rest);
         let tls = self.running.as_ref().and_then(|node| node.tls.as_ref());
-        let (chain, client_cas) = tls.map(ServerTls::certificates).unwrap_or_default();
+        let (chain, client_cas) = tls.map_or_default(ServerTls::certificates);
         Measurements {
             disk,
             certificates: [

@@ -163,10 +163,7 @@ impl Reports {
             self.statuses()
                 .any(|node| node.node_id == **voter && node.has(NodeFault::DiskFull))
         };
-        let voters = self
-            .of_leader(group)
-            .map(|led| led.voters.as_slice())
-            .unwrap_or_default();
+        let voters = self.of_leader(group).map_or_default(|led| led.voters.as_slice());
         !voters.is_empty() && voters.iter().filter(is_full).count() * 2 >= voters.len()
     }
 

@@ -366,8 +366,7 @@ impl Brokers {
 
     fn matches(&self, key: &QueueKey, now: Instant) -> Vec<Match> {
         self.lock(key)
-            .map(|mut queue| self.matches_in(key, &mut queue, now))
-            .unwrap_or_default()
+            .map_or_default(|mut queue| self.matches_in(key, &mut queue, now))
     }
 
     fn matches_in(&self, key: &QueueKey, queue: &mut Queue, now: Instant) -> Vec<Match> {

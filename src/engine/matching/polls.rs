@@ -342,7 +342,7 @@ pub(super) fn give_back(delivery: &Deliver) -> Box<Undelivered> {
 }
 
 fn encoded_undo(delivery: &Deliver) -> Vec<u8> {
-    delivery.undo.as_ref().map(Message::encode_to_vec).unwrap_or_default()
+    delivery.undo.as_ref().map_or_default(Message::encode_to_vec)
 }
 
 fn registration(queue: &QueueKey, poll: &Poll, until: Instant, now: Instant) -> PollRegister {

@@ -216,12 +216,7 @@ impl Queues {
         if !self.is_member_departing() {
             return false;
         }
-        let status = self
-            .inner
-            .shards
-            .group(group_id)
-            .map(|group| group.status())
-            .unwrap_or_default();
+        let status = self.inner.shards.group(group_id).map_or_default(|group| group.status());
         !has_quorum_among(&status, self.inner.me, &self.inner.members.read().staying)
     }
 

@@ -134,10 +134,7 @@ fn decide_and_reserve(
         (Kind::UpdateQueueConfig(update), _) => (owner(update.queue.as_ref()), of_queue(update, &reply)),
         (_, Some(after)) => {
             let before = known(&after.id);
-            (
-                before,
-                before.map(|before| of_namespace(before, after)).unwrap_or_default(),
-            )
+            (before, before.map_or_default(|before| of_namespace(before, after)))
         }
         (_, None) => (None, Touched::new()),
     };

@@ -171,7 +171,7 @@ fn update_queue_config(
             "task queue configurations",
         )?;
     }
-    let mut config = known.map(|config| (**config).clone()).unwrap_or_default();
+    let mut config = known.map_or_default(|config| (**config).clone());
     let limit = |update: RateLimitUpdate| RateLimitConfig {
         rate_limit: update.rate_limit,
         metadata: Some(ConfigMetadata {

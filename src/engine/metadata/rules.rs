@@ -45,7 +45,7 @@ pub fn create(
     let mut created = create.rule.required("CreateRule.rule")?;
     let rule = created.rule.get_or_insert_default();
     rule.create_time = Some(timestamp(now));
-    let id = rule.spec.as_ref().map(|spec| spec.id.clone()).unwrap_or_default();
+    let id = rule.spec.as_ref().map_or_default(|spec| spec.id.clone());
     if id.is_empty() {
         return Err(reply::invalid_argument("Workflow Rule ID is not set."));
     }

@@ -229,7 +229,7 @@ impl MetaView {
 
     /// Returns the state of a member, or `Unspecified` if the node is unknown.
     pub fn state_of(&self, node_id: u64) -> record::member::State {
-        self.member(node_id).map(|member| member.state()).unwrap_or_default()
+        self.member(node_id).map_or_default(|member| member.state())
     }
 
     /// Returns whether a node is a member that is not leaving.
@@ -619,8 +619,7 @@ impl machine::context::NamespaceLookup for MetaView {
 
     fn queue_route(&self, namespace_id: &str, kind: TaskKind, queue: &str) -> Route {
         self.queue_routing(namespace_id, kind, queue)
-            .map(QueueRouting::route)
-            .unwrap_or_default()
+            .map_or_default(QueueRouting::route)
     }
 
     fn is_in_ramp(&self, workflow_id: &str, percentage: f32) -> bool {

@@ -237,7 +237,7 @@ impl Scan<'_> {
             let head = loader::head(self.rows, self.slot, &run_id)?
                 .ok_or_else(|| unreadable(&id, "its head row is missing or corrupt"))?;
             let record = loader::record(self.rows, self.slot, &id)?;
-            let current_run_id = record.map(|record| record.current_run_id).unwrap_or_default();
+            let current_run_id = record.map_or_default(|record| record.current_run_id);
             scanned.next_event_id = head.next_event_id;
             scanned.skips_time = head.time_skipping.is_some();
             if head.clock_lead != 0 {

@@ -205,7 +205,7 @@ fn handler_error(response: &Response<Bytes>) -> Result<HandlerError, Malformed> 
     };
     let Some(error_type) = ErrorType::of_status(response.status().as_u16()) else {
         let message = cause.map(|cause| cause.message).filter(|message| !message.is_empty());
-        let suffix = message.map(|message| format!(": {message}")).unwrap_or_default();
+        let suffix = message.map_or_default(|message| format!(": {message}"));
         return Err(Malformed(format!(
             "unexpected response status: \"{}\"{suffix}",
             response.status()

@@ -349,7 +349,7 @@ impl Json {
             message: self.message.unwrap_or_default(),
             stack_trace: self.stack_trace.unwrap_or_default(),
             metadata: self.metadata.unwrap_or_default(),
-            details: self.details.as_ref().map(encode).unwrap_or_default(),
+            details: self.details.as_ref().map_or_default(encode),
             cause: self.cause.map(|cause| Box::new(cause.into_failure())),
         }
     }

@@ -50,7 +50,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
 
 /// Returns the first value of a header, or the empty string.
 pub fn text(headers: &HeaderMap, name: &str) -> String {
-    headers.get(name).map(lossy).unwrap_or_default()
+    headers.get(name).map_or_default(lossy)
 }
 
 /// Converts the names in a header map to lower case.

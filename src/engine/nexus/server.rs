@@ -176,8 +176,7 @@ fn query_parameter(head: &Parts, name: &str) -> String {
     let mut pairs = form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes());
     pairs
         .find(|(key, _)| key == name)
-        .map(|(_, value)| value.into_owned())
-        .unwrap_or_default()
+        .map_or_default(|(_, value)| value.into_owned())
 }
 
 fn supports_failures(request_headers: &HeaderMap) -> bool {

@@ -282,7 +282,7 @@ impl TaskDispatcher {
         deadline: Instant,
     ) -> Result<Option<Delivered>> {
         poll.request_id = new_id(&*self.entropy);
-        let name = poll.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default();
+        let name = poll.queue.as_ref().map_or_default(|queue| queue.name.clone());
         poll.trace = traces::with_current(|span| {
             span.set_text(attribute::TASK_QUEUE, &name);
             span.as_parent().to_message()

@@ -102,6 +102,10 @@ impl Router {
     ///
     /// # Errors
     /// As for [`Router::confirm_leader`]. Returns an `INTERNAL` failure if the request does not name its slots.
+    #[expect(
+        clippy::result_large_err,
+        reason = "the error is the response, which the caller returns as it is"
+    )]
     pub(crate) async fn confirm_leader_of_slots(
         &self,
         group_id: u64,
@@ -119,6 +123,10 @@ impl Router {
     ///
     /// # Errors
     /// Returns the response that redirects the caller if this node does not lead that shard.
+    #[expect(
+        clippy::result_large_err,
+        reason = "the error is the response, which the caller returns as it is"
+    )]
     pub(crate) async fn confirm_leader(&self, group_id: u64, slot: Slot) -> std::result::Result<Shard, response::Kind> {
         let Some(shard) = self.local_shards().of_slot(slot, group_id) else {
             // 0 tells the caller that the leader is unknown.

@@ -219,11 +219,7 @@ impl NamespaceData {
             .flat_map(|(first, (end, _))| divide(&view, *first..*end))
             .collect();
         let ask = |asked: Range<Slot>| {
-            let from = sweep
-                .left
-                .get(&asked.start)
-                .map(|(_, from)| from.clone())
-                .unwrap_or_default();
+            let from = sweep.left.get(&asked.start).map_or_default(|(_, from)| from.clone());
             let namespace_id = namespace_id.to_owned();
             let table = sweep.table.into();
             let slots = slots::to_message(&asked);

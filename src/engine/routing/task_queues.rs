@@ -338,10 +338,7 @@ impl NamespaceData {
             let Some(owned) = owned_slots(&*view, group_id, asked)? else {
                 return Ok(None);
             };
-            let known = held
-                .filter(|held| held.slots == owned)
-                .map(|held| held.page)
-                .unwrap_or_default();
+            let known = held.filter(|held| held.slots == owned).map_or_default(|held| held.page);
             scan_queues(&*view, owned.clone(), &meta, &selection, known).map(|page| Some((page, owned)))
         });
         match scanned.await {

@@ -381,7 +381,7 @@ impl EntityCache {
 
     /// Takes the entity's long polls, except those that wait for an open run to close.
     pub fn take_waiters(&mut self, key: &EntityKey) -> Vec<HistoryWaiter> {
-        let mut waiters = self.loaded(key).map(CachedEntity::take_waiters).unwrap_or_default();
+        let mut waiters = self.loaded(key).map_or_default(CachedEntity::take_waiters);
         if !self.parked.is_empty() {
             waiters.extend(self.parked.remove(key).into_iter().flatten());
         }

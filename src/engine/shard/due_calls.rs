@@ -168,7 +168,7 @@ impl DueCalls {
     pub async fn next_turn(&self) -> (Destination, Floors) {
         self.wait(&self.queues_changed, |state, now| match state.turns.first().cloned() {
             Some((turn, destination)) if turn <= now => {
-                let floors = state.remove(&destination).map(|queue| queue.floors).unwrap_or_default();
+                let floors = state.remove(&destination).map_or_default(|queue| queue.floors);
                 Ok((destination, floors))
             }
             next => Err(next.map(|(turn, _)| turn)),

@@ -119,9 +119,7 @@ impl Shard {
     /// archival.
     pub fn archive_backlogs(&self, meta: &MetaView) -> (Vec<ArchiveBacklog>, bool) {
         let due_runs = self.monitor.0.lock().due_runs.clone();
-        let (mut backlogs, is_counted) = due_runs
-            .map(|due_runs| due_runs.backlogs(due_runs.now()))
-            .unwrap_or_default();
+        let (mut backlogs, is_counted) = due_runs.map_or_default(|due_runs| due_runs.backlogs(due_runs.now()));
         for backlog in &mut backlogs {
             let entry = meta.namespace_by_id(&backlog.namespace_id);
             backlog.namespace = entry.map_or(&backlog.namespace_id, |entry| &entry.record.name).clone();

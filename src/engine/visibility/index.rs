@@ -51,10 +51,8 @@ pub fn write(
         Some(now) => batch.put_row(slot, &record, now),
         None => batch.delete_row(slot, &record),
     }
-    let old = before
-        .map(|run| index_rows(namespace_id, run_id, run))
-        .unwrap_or_default();
-    let new = now.map(|run| index_rows(namespace_id, run_id, run)).unwrap_or_default();
+    let old = before.map_or_default(|run| index_rows(namespace_id, run_id, run));
+    let new = now.map_or_default(|run| index_rows(namespace_id, run_id, run));
     // Each index row is put once and deleted once, which allows RocksDB's `SingleDelete`. A plain delete would leave a
     // tombstone among the open runs for every run that closes, and queries would have to skip all of those tombstones.
     for row in old.difference(&new) {

@@ -16,8 +16,7 @@ use crate::validate;
 
 /// Returns the mask's paths, normalized to `lowerCamelCase`.
 pub(crate) fn paths(mask: Option<&FieldMask>) -> BTreeSet<String> {
-    mask.map(|mask| mask.paths.iter().map(|path| lower_camel(path)).collect())
-        .unwrap_or_default()
+    mask.map_or_default(|mask| mask.paths.iter().map(|path| lower_camel(path)).collect())
 }
 
 /// Copies the fields in `paths` from `given` to `into`. Fails if a path needs a message that is not set in `given`.

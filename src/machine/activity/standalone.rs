@@ -116,12 +116,7 @@ fn stored_mut<'d>(draft: &'d mut Draft<'_>, run_id: &str) -> Option<&'d mut reco
 }
 
 fn activity_type(run: &Run) -> bristlecone_proto::temporal::api::common::v1::ActivityType {
-    let name = run
-        .started
-        .workflow_type
-        .as_ref()
-        .map(|t| t.name.clone())
-        .unwrap_or_default();
+    let name = run.started.workflow_type.as_ref().map_or_default(|t| t.name.clone());
     bristlecone_proto::temporal::api::common::v1::ActivityType { name }
 }
 
@@ -264,11 +259,7 @@ fn new_run(
     run_id: &str,
     request_id: String,
 ) -> NewRun {
-    let name = request
-        .activity_type
-        .as_ref()
-        .map(|t| t.name.clone())
-        .unwrap_or_default();
+    let name = request.activity_type.as_ref().map_or_default(|t| t.name.clone());
     let attributes = WorkflowExecutionStartedEventAttributes {
         workflow_type: Some(WorkflowType { name }),
         task_queue: command.task_queue.clone(),

@@ -144,7 +144,7 @@ fn make_due(draft: &mut Draft<'_>, run_id: &str, group: Group, result: CallbackR
             result: *result_number.get_or_insert(number),
             trigger_time: Some(timestamp(now)),
             link: Some(start_link(draft, run_id, &row)),
-            destination: row.callback.as_ref().map(destination).unwrap_or_default(),
+            destination: row.callback.as_ref().map_or_default(destination),
             ..row
         };
         draft.due_callbacks_mut().put((run_id.to_string(), number), due);

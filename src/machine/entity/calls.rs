@@ -152,7 +152,7 @@ pub fn mark_blocked(reply: &mut Reply, is_blocked: impl Fn(&str) -> bool) {
     };
     let mark_callback = |fields: (&mut i32, &mut String), callback: Option<&Callback>| {
         let states = (CallbackState::Scheduled.into(), CallbackState::Blocked.into());
-        mark(fields, states, &callback.map(callback::destination).unwrap_or_default());
+        mark(fields, states, &callback.map_or_default(callback::destination));
     };
     let start = (
         PendingNexusOperationState::Scheduled.into(),

@@ -93,7 +93,7 @@ fn of_task(workflow_id: &str, run: &Run, task: &record::WorkflowTask) -> Offer {
     let scheduled_time = in_real_time(run, task.scheduled_time);
     let key = TaskKey {
         kind: TaskKind::Workflow,
-        queue: task.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
+        queue: task.queue.as_ref().map_or_default(|queue| queue.name.clone()),
         version: run.key_version().into(),
         priority: level(run.head.priority_levels, task.priority.as_ref()),
         scheduled: scheduled_time.as_ref().map_or(0, nanos),
@@ -238,7 +238,5 @@ fn in_real_time(run: &Run, scheduled: Option<Timestamp>) -> Option<Timestamp> {
 }
 
 fn fairness(priority: Option<&Priority>) -> (String, f32) {
-    priority
-        .map(|priority| (priority.fairness_key.clone(), priority.fairness_weight))
-        .unwrap_or_default()
+    priority.map_or_default(|priority| (priority.fairness_key.clone(), priority.fairness_weight))
 }

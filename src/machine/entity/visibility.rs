@@ -30,11 +30,7 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
     record::Visibility {
         workflow_id: entity.encoded_id.clone(),
         run_id: run.id.clone(),
-        workflow_type: started
-            .workflow_type
-            .as_ref()
-            .map(|t| t.name.clone())
-            .unwrap_or_default(),
+        workflow_type: started.workflow_type.as_ref().map_or_default(|t| t.name.clone()),
         task_queue: task_queue(run),
         status: if standalone::is_paused(run) {
             WorkflowExecutionStatus::Paused.into()
@@ -51,8 +47,8 @@ pub fn of(entity: &EntityId, run: &Run) -> record::Visibility {
         transitions: if closed { run.head.transitions } else { 0 },
         memo: run.fields.memo.clone(),
         search_attributes: search_attributes(entity.kind(), run),
-        parent_workflow_id: parent.map(|e| e.workflow_id.clone()).unwrap_or_default(),
-        parent_run_id: parent.map(|e| e.run_id.clone()).unwrap_or_default(),
+        parent_workflow_id: parent.map_or_default(|e| e.workflow_id.clone()),
+        parent_run_id: parent.map_or_default(|e| e.run_id.clone()),
         root_workflow_id: root.map_or_else(|| entity.encoded_id.clone(), |e| e.workflow_id.clone()),
         root_run_id: root.map_or_else(|| run.id.clone(), |e| e.run_id.clone()),
         priority_key: run.head.listed_priority_key,
@@ -84,8 +80,7 @@ fn task_queue(run: &Run) -> String {
             .started
             .task_queue
             .as_ref()
-            .map(|queue| queue.name.clone())
-            .unwrap_or_default(),
+            .map_or_default(|queue| queue.name.clone()),
     }
 }
 

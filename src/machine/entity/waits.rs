@@ -40,7 +40,7 @@ pub fn waits(entity: &Entity) -> Waits {
                 .filter(|(_, pending)| activity::is_started(pending))
                 .count()
         }),
-        queued: run.filter(|run| !run.waits_for_limit()).map(queued).unwrap_or_default(),
+        queued: run.filter(|run| !run.waits_for_limit()).map_or_default(queued),
         deadline: calls.chain(deadline::durable(entity)).min(),
     }
 }
@@ -59,8 +59,7 @@ fn queued(run: &Run) -> BTreeMap<(TaskKind, String), usize> {
             .started
             .task_queue
             .as_ref()
-            .map(|queue| queue.name.clone())
-            .unwrap_or_default();
+            .map_or_default(|queue| queue.name.clone());
         queued.insert((TaskKind::Workflow, queue), 1);
     }
     for (_, pending) in run.activities.iter() {

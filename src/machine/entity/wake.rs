@@ -185,7 +185,7 @@ fn time_out(draft: &mut Draft<'_>, run_id: &str, whole_execution: bool) {
     } else {
         successor::after_failure(run, &timeout, now)
     };
-    let new_run_id = plan.as_ref().map(|_| draft.new_run_id()).unwrap_or_default();
+    let new_run_id = plan.as_ref().map_or_default(|_| draft.new_run_id());
     draft.fail_started_task(run_id, WorkflowTaskFailedCause::ForceCloseCommand);
     let attributes = WorkflowExecutionTimedOutEventAttributes {
         retry_state: retry_state.into(),

@@ -239,8 +239,7 @@ fn own_identity(draft: &Draft<'_>) -> String {
         .entity()
         .schedule
         .as_ref()
-        .map(|schedule| identity(draft, &schedule.definition))
-        .unwrap_or_default()
+        .map_or_default(|schedule| identity(draft, &schedule.definition))
 }
 
 fn identity(draft: &Draft<'_>, schedule: &record::Schedule) -> String {
@@ -249,9 +248,7 @@ fn identity(draft: &Draft<'_>, schedule: &record::Schedule) -> String {
 
 /// Formats a time in whole seconds, such as `2024-01-02T03:04:05Z`.
 fn seconds_text(at: UnixNanos) -> String {
-    Timestamp::from_second(at.div_euclid(SECOND))
-        .map(|at| at.to_string())
-        .unwrap_or_default()
+    Timestamp::from_second(at.div_euclid(SECOND)).map_or_default(|at| at.to_string())
 }
 
 /// Encodes `text` as a JSON string.

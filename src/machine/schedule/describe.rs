@@ -292,7 +292,7 @@ fn list_info(schedule: &Schedule, times: Vec<UnixNanos>) -> ScheduleListInfo {
         start_time: requested.and_then(|spec| spec.start_time),
         end_time: requested.and_then(|spec| spec.end_time),
         jitter: requested.and_then(|spec| spec.jitter),
-        timezone_name: requested.map(|spec| spec.timezone_name.clone()).unwrap_or_default(),
+        timezone_name: requested.map_or_default(|spec| spec.timezone_name.clone()),
         ..ScheduleSpec::default()
     };
     let state = head.state.as_ref();
@@ -300,7 +300,7 @@ fn list_info(schedule: &Schedule, times: Vec<UnixNanos>) -> ScheduleListInfo {
     ScheduleListInfo {
         spec: Some(spec),
         workflow_type: start_workflow(definition.action.as_ref()).and_then(|workflow| workflow.workflow_type.clone()),
-        notes: state.map(|state| state.notes.clone()).unwrap_or_default(),
+        notes: state.map_or_default(|state| state.notes.clone()),
         paused: state.is_some_and(|state| state.paused),
         recent_actions: head.recent_actions.iter().skip(recent).cloned().collect(),
         future_action_times: times.into_iter().map(timestamp).collect(),

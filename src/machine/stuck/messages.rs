@@ -98,7 +98,7 @@ fn reason(send: &Send, obstacle: Obstacle) -> String {
 
 fn recorded<'a>(draft: &'a Draft<'_>, run_id: &str) -> &'a [BlockedMessage] {
     let state = draft.get(run_id).and_then(|run| run.head.stuck_state.as_ref());
-    state.map(|state| state.blocked_messages.as_slice()).unwrap_or_default()
+    state.map_or_default(|state| state.blocked_messages.as_slice())
 }
 
 /// Like [`recorded`], for a change. The run must be loaded.

@@ -99,7 +99,7 @@ fn check_option(options: &mut ActivityOptions, path: &str, limits: &Limits) -> R
             priority(options.priority.as_ref()).map_err(ErrorMessage::from)
         }
         ("retryPolicy", given) => {
-            let given = given.map(core::mem::take).unwrap_or_default();
+            let given = given.map_or_default(core::mem::take);
             options.retry_policy = Some(retry_policy::complete(&given, &limits.activity_retries)?);
             Ok(())
         }

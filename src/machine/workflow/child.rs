@@ -217,8 +217,7 @@ pub(crate) fn parent_closed(mut draft: Draft<'_>, input: &ParentClosed) -> Step 
                 let workflow_id = parent
                     .entity
                     .as_ref()
-                    .map(|entity| entity.encoded_id.clone())
-                    .unwrap_or_default();
+                    .map_or_default(|entity| entity.encoded_id.clone());
                 let sender = WorkflowExecution {
                     workflow_id,
                     run_id: parent.run_id.clone(),

@@ -91,11 +91,7 @@ fn notify_parent(draft: &mut Draft<'_>, run_id: &str, event_id: i64) {
             run_id: run_id.into(),
         }),
         first_run_id: started.first_execution_run_id.clone(),
-        workflow_type: started
-            .workflow_type
-            .as_ref()
-            .map(|t| t.name.clone())
-            .unwrap_or_default(),
+        workflow_type: started.workflow_type.as_ref().map_or_default(|t| t.name.clone()),
         close_event: draft.new_event(run_id, event_id).cloned().map(Into::into),
     };
     let target = EntityId {

@@ -260,7 +260,7 @@ fn pending_activity(
         next_attempt_schedule_time: next_attempt,
         paused: pending.paused,
         last_deployment_version: pending.last_deployment_version.clone(),
-        last_worker_deployment_version: version.map(|version| legacy_string(Some(version))).unwrap_or_default(),
+        last_worker_deployment_version: version.map_or_default(|version| legacy_string(Some(version))),
         priority: pending.priority.clone(),
         pause_info: pause(pending, &ctx.namespace.rules, rule_bytes_left),
         activity_options: Some(options(pending, policy)),

@@ -44,8 +44,7 @@ pub(crate) fn update_workflow_options(mut draft: Draft<'_>, request: &UpdateWork
     let paths = request
         .update_mask
         .as_ref()
-        .map(|mask| mask.paths.as_slice())
-        .unwrap_or_default();
+        .map_or_default(|mask| mask.paths.as_slice());
     match apply(&mut draft, &run_id, options, paths, &request.identity) {
         Ok((options, changed)) => {
             let response = UpdateWorkflowExecutionOptionsResponse {
@@ -254,7 +253,7 @@ pub(crate) fn for_description(stored: &WorkflowExecutionVersioningInfo) -> Workf
     if let Some(shown) = &mut info.versioning_override {
         match &shown.r#override {
             Some(Override::Pinned(pinned)) => {
-                shown.pinned_version = pinned.version.as_ref().map(text).unwrap_or_default();
+                shown.pinned_version = pinned.version.as_ref().map_or_default(text);
                 shown.behavior = VersioningBehavior::Pinned.into();
             }
             Some(Override::AutoUpgrade(true)) => shown.behavior = VersioningBehavior::AutoUpgrade.into(),

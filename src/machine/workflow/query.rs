@@ -93,7 +93,7 @@ fn direct(draft: &Draft<'_>, run: &Run) -> DirectQuery {
     };
     DirectQuery {
         workflow_type: run.started.workflow_type.clone(),
-        sticky_queue: sticky.map(|sticky| sticky.queue.clone()).unwrap_or_default(),
+        sticky_queue: sticky.map_or_default(|sticky| sticky.queue.clone()),
         sticky_timeout: sticky.and_then(|sticky| sticky.schedule_to_start_timeout),
         task_queue: normal_queue(run).into(),
         previous_started_event_id: run.head.previous_started_event_id,

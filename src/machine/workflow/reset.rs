@@ -532,7 +532,6 @@ fn add_options(draft: &mut Draft<'_>, run_id: &str, operation: &UpdateWorkflowOp
     let paths = operation
         .update_mask
         .as_ref()
-        .map(|mask| mask.paths.as_slice())
-        .unwrap_or_default();
+        .map_or_default(|mask| mask.paths.as_slice());
     options::apply(draft, run_id, options, paths, "").map(|_| ())
 }

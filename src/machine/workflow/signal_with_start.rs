@@ -161,10 +161,7 @@ fn response(draft: &Draft<'_>, run_id: String, signal: &Signal<'_>, started: boo
     bristlecone_proto::reply::of(reply::Kind::SignalWithStart(SignalWithStartWorkflowExecutionResponse {
         signal_link: Some(signal::link(draft, &run_id, signal)),
         run_id,
-        first_execution_run_id: draft
-            .record()
-            .map(|record| record.first_run_id.clone())
-            .unwrap_or_default(),
+        first_execution_run_id: draft.record().map_or_default(|record| record.first_run_id.clone()),
         started,
     }))
 }

@@ -1,5 +1,10 @@
 //! The table of changes. `docs/internals/following-temporal.md` says how to extend it for a new release.
 
+#![expect(
+    clippy::single_range_in_vec_init,
+    reason = "a change has a list of ranges of releases, usually of one"
+)]
+
 use std::ops::RangeInclusive;
 
 use super::{Change, ChangedDefault, Keep};

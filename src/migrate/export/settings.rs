@@ -352,8 +352,7 @@ fn rate_update(config: Option<&RateLimitConfig>) -> Option<RateLimitUpdate> {
     let reason = config
         .metadata
         .as_ref()
-        .map(|metadata| metadata.reason.clone())
-        .unwrap_or_default();
+        .map_or_default(|metadata| metadata.reason.clone());
     Some(RateLimitUpdate {
         rate_limit: config.rate_limit,
         reason,

@@ -221,7 +221,7 @@ impl Attempt<'_> {
             timeout_at(Instant::now() + PREPARE_TIMEOUT, &mut prepare)
                 .await
                 .map_err(|_| {
-                    let reason = self.failure().map(|failure| format!(": {failure}")).unwrap_or_default();
+                    let reason = self.failure().map_or_default(|failure| format!(": {failure}"));
                     Error::Transient(format!(
                         "Temporal's schedules could not be paused and copied in time{reason}"
                     ))

@@ -156,7 +156,7 @@ impl Progress {
             .permanent_error()
             .or_else(|| self.error_older_than(TRANSIENT_ERROR_GRACE));
         let counts = migration::Progress {
-            error: error.map(|error| shortened(&error.to_string())).unwrap_or_default(),
+            error: error.map_or_default(|error| shortened(&error.to_string())),
             runs_total: self.counts.runs_total.max(self.counts.runs_copied),
             schedules_total: self.counts.schedules_total.max(self.counts.schedules_copied),
             ..self.counts.clone()

@@ -81,7 +81,7 @@ impl<'a> Session<'a> {
         names: Names,
         memory: &'a FairQueue,
     ) -> Self {
-        let progress = namespace.migration.as_deref().map(Progress::resume).unwrap_or_default();
+        let progress = namespace.migration.as_deref().map_or_default(Progress::resume);
         progress
             .counts
             .nexus_endpoints
@@ -250,8 +250,7 @@ impl<'a> Session<'a> {
             .meta
             .view()
             .namespace_by_id(&self.id)
-            .map(|entry| entry.record.clone())
-            .unwrap_or_default();
+            .map_or_default(|entry| entry.record.clone());
         let mut wanted = ours.clone();
         copy_settings(&mut wanted, accepted.clone());
         if wanted != ours {

@@ -75,7 +75,7 @@ impl Workflow<'_> {
             copied = Copied::unsettled("it has many runs left to copy");
         }
         let current = copied.unless_refused("", self.read_current(&local).await)?.flatten();
-        let current_id = current.as_ref().map(|run| run.run_id.clone()).unwrap_or_default();
+        let current_id = current.as_ref().map_or_default(|run| run.run_id.clone());
         self.run_ids = earlier_runs(&local.current_run_id, std::mem::take(&mut self.run_ids), &current_id);
         let earlier = self.run_ids.clone();
         self.run_ids.push(current_id.clone());

@@ -174,9 +174,7 @@ fn activity(info: PendingActivityInfo) -> record::Activity {
         attempt: info.attempt.max(1),
         scheduled_time: if_set(info.scheduled_time),
         started_time,
-        identity: started_time
-            .map(|_| info.last_worker_identity.clone())
-            .unwrap_or_default(),
+        identity: started_time.map_or_default(|_| info.last_worker_identity.clone()),
         last_heartbeat_time: if_set(info.last_heartbeat_time),
         heartbeat_details: info.heartbeat_details,
         last_failure: info.last_failure,

@@ -166,8 +166,7 @@ impl Source {
             }
             let known = view
                 .queue_config(&queue.key)
-                .map(|known| TaskQueueConfig::clone(known))
-                .unwrap_or_default();
+                .map_or_default(|known| TaskQueueConfig::clone(known));
             if let Some(change) = queue_change(queue.key.clone(), &known, queue.config.clone()) {
                 read.changes.push((Entity::Queue(&queue.key.name).to_string(), change));
             }

@@ -168,7 +168,7 @@ async fn read_rules(
         );
         let page: ListWorkflowRulesResponse = unless_unimplemented(read.await)?.unwrap_or_default();
         for rule in page.rules {
-            let id = rule.spec.as_ref().map(|spec| spec.id.clone()).unwrap_or_default();
+            let id = rule.spec.as_ref().map_or_default(|spec| spec.id.clone());
             rules.insert(
                 id,
                 record::WorkflowRule {

@@ -102,9 +102,7 @@ pub(crate) fn read_identity(node: Newcomer<'_>) -> anyhow::Result<Option<Startup
         );
     }
 
-    let members = unfinished_founding(&identity)
-        .map(|founding| founding.members.clone())
-        .unwrap_or_default();
+    let members = unfinished_founding(&identity).map_or_default(|founding| founding.members.clone());
     Ok(Some(Startup {
         identity,
         is_new: false,

@@ -79,8 +79,7 @@ pub(super) fn credentials(keyring: &Keyring, issued: &Issued, view: &MetaView, i
         .next_authority
         .as_ref()
         .or(keyring.authority.as_ref())
-        .map(token::secret_of)
-        .unwrap_or_default();
+        .map_or_default(token::secret_of);
     let tokens = tokens(keyring, view, &token_secret);
     Credentials {
         certificate,

@@ -128,10 +128,7 @@ impl NodeTls {
 
     /// Returns the value of this node's `Member::peer_key`.
     pub(super) fn peer_key(&self) -> Bytes {
-        self.0
-            .as_ref()
-            .map(|shared| shared.peer_key.clone())
-            .unwrap_or_default()
+        self.0.as_ref().map_or_default(|shared| shared.peer_key.clone())
     }
 
     /// Fails if the current external certificate names another node.
@@ -232,7 +229,7 @@ impl Shared {
             }
         }
         let is_view_current = self.is_view_current.load(Ordering::Relaxed);
-        let view = self.meta.get().map(Meta::view).unwrap_or_default();
+        let view = self.meta.get().map_or_default(Meta::view);
         self.tls.update(state.credentials(&self.source, &view, is_view_current));
     }
 

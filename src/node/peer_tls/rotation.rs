@@ -97,7 +97,7 @@ pub(super) fn next_step(keyring: &Keyring, view: &MetaView) -> Option<Step> {
             next_id
         },
         seen_authority_id: rotation.authority_id,
-        token_id: initial_token.map(|token| token.id.clone()).unwrap_or_default(),
+        token_id: initial_token.map_or_default(|token| token.id.clone()),
     }))
 }
 
@@ -111,7 +111,5 @@ fn completed(mut keyring: Keyring) -> Keyring {
 
 /// Returns the id of a CA, or an empty string for none.
 pub(super) fn id_of(authority: Option<&Authority>) -> String {
-    authority
-        .map(|authority| authority::id(&authority.certificate))
-        .unwrap_or_default()
+    authority.map_or_default(|authority| authority::id(&authority.certificate))
 }

@@ -405,8 +405,7 @@ pub(super) fn successor(ctx: &ReconcilerContext, view: &MetaView, group: &Group)
     // Fall back to a node that declines leadership: that is better than leaving the group without a leader.
     let planned = view
         .shard(group.id())
-        .map(|shard| placement::planned_voters(shard))
-        .unwrap_or_default();
+        .map_or_default(|shard| placement::planned_voters(shard));
     let rank = |node: &u64| {
         let is_home = placement::is_home(view, *node);
         (

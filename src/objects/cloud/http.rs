@@ -72,7 +72,7 @@ pub(super) enum Cause {
     Tls(String),
     #[error("is not encrypted")]
     PlainHttp,
-    #[error("responded with {status}{}", code.as_ref().map(|code| format!(" ({code})")).unwrap_or_default())]
+    #[error("responded with {status}{}", code.as_ref().map_or_default(|code| format!(" ({code})")))]
     Rejected {
         status: StatusCode,
         code: Option<String>,
@@ -167,7 +167,7 @@ impl HttpService for Connector {
         Self: 'future,
     {
         let uri = request.uri();
-        let authority = uri.authority().map(http::uri::Authority::as_str).unwrap_or_default();
+        let authority = uri.authority().map_or_default(http::uri::Authority::as_str);
         let server = format!("{}://{authority}", uri.scheme_str().unwrap_or_default());
         Box::pin(async move {
             self.send(request)
@@ -191,14 +191,14 @@ pub(super) fn chain<'a>(
 fn transport_failure(error: &HttpError) -> Cause {
     match chain(error).find_map(|error| error.downcast_ref::<rustls::Error>()) {
         Some(error) => Cause::Tls(error.to_string()),
-        None => Cause::Unreachable(chain(error).last().map(ToString::to_string).unwrap_or_default()),
+        None => Cause::Unreachable(chain(error).last().map_or_default(ToString::to_string)),
     }
 }
 
 async fn rejection(response: HttpResponse) -> Cause {
     let (head, body) = response.into_parts();
     let body = Limited::new(body, ERROR_BODY_BYTES_MAX).collect().await;
-    let body = body.map(http_body_util::Collected::to_bytes).unwrap_or_default();
+    let body = body.map_or_default(http_body_util::Collected::to_bytes);
     let find = |header: &str, pattern: &Option<Regex>| {
         let in_header = head
             .headers

@@ -200,7 +200,7 @@ impl Credentials {
                 seconds: info.not_after,
                 nanos: 0,
             }),
-            token_id: initial_token.map(|token| token.id.clone()).unwrap_or_default(),
+            token_id: initial_token.map_or_default(|token| token.id.clone()),
         }
     }
 
@@ -266,6 +266,5 @@ pub fn named_node(certificate: &CertificateInfo) -> anyhow::Result<Option<u64>> 
 /// Returns the digest of a certificate's public key, or nothing if the certificate is malformed.
 pub(super) fn key_digest(certificate: &CertificateDer<'_>) -> Bytes {
     let key = ParsedCertificate::try_from(certificate).map(|parsed| parsed.subject_public_key_info());
-    key.map(|key| Sha256::digest(key.as_ref()).to_vec().into())
-        .unwrap_or_default()
+    key.map_or_default(|key| Sha256::digest(key.as_ref()).to_vec().into())
 }

@@ -106,7 +106,7 @@ impl Proof {
             Basis::Token(id) => id.clone(),
         };
         Arc::new(PeerCredential {
-            key: evidence.chain.first().map(key_digest).unwrap_or_default(),
+            key: evidence.chain.first().map_or_default(key_digest),
             token_id,
         })
     }

@@ -356,8 +356,7 @@ impl Log {
             .lock()
             .groups
             .get(&group)
-            .map(|group| group.log.clone())
-            .unwrap_or_default()
+            .map_or_default(|group| group.log.clone())
     }
 
     /// Returns the size on disk of a group's entries after `index`. Never reads the disk.

@@ -46,11 +46,7 @@ impl LogReader {
 
     /// Returns a group's metadata.
     pub fn state(&self, group: u64) -> GroupLog {
-        self.state
-            .groups
-            .get(&group)
-            .map(|group| group.log.clone())
-            .unwrap_or_default()
+        self.state.groups.get(&group).map_or_default(|group| group.log.clone())
     }
 
     /// Like [`super::Log::read`].

@@ -60,10 +60,11 @@ pub(super) fn inspect(bytes: &[u8], offset: u64) -> Sector {
 
 /// Returns the highest batch number `>= least` among the valid sectors in `bytes`, which were read at `offset`.
 pub(super) fn newest(bytes: &[u8], offset: u64, least: u64) -> Option<u64> {
-    let sectors = (offset..).step_by(SECTOR).zip(bytes.chunks_exact(SECTOR));
+    let (whole, _) = bytes.as_chunks::<SECTOR>();
+    let sectors = (offset..).step_by(SECTOR).zip(whole);
     // Nearly all sectors are blank or stale, so filter by number before computing checksums.
     let candidates =
-        sectors.filter(|(_, sector)| split_header(sector).is_some_and(|(header, _)| header.number >= least));
+        sectors.filter(|(_, sector)| split_header(*sector).is_some_and(|(header, _)| header.number >= least));
     let numbers = candidates.filter_map(|(at, sector)| match inspect(sector, at) {
         Sector::Written { number, .. } => Some(number),
         Sector::Blank | Sector::Corrupt => None,
@@ -118,7 +119,8 @@ pub(super) fn put(sectors: &mut Vec<u8>, mut bytes: &[u8]) {
 pub(super) fn seal(sectors: &mut Vec<u8>, offset: u64, session: u32, number: u64) {
     sectors.resize(sectors.len().next_multiple_of(SECTOR), 0);
     let mut offset = offset;
-    for sector in sectors.chunks_exact_mut(SECTOR) {
+    let (whole, _) = sectors.as_chunks_mut::<SECTOR>();
+    for sector in whole {
         let (header, payload) = sector.split_at_mut(HEADER_BYTES);
         let crc = checksum(offset, session, number, payload);
         let fields = [crc.to_le_bytes(), session.to_le_bytes()];

@@ -156,12 +156,7 @@ impl Writer {
 
     /// Waits for the simulated duration of a sync, letting other tasks run.
     async fn simulate_sync_delay(&self) {
-        let delay = || {
-            self.current
-                .as_ref()
-                .map(|(_, file)| file.file.sync_delay())
-                .unwrap_or_default()
-        };
+        let delay = || self.current.as_ref().map_or_default(|(_, file)| file.file.sync_delay());
         // `Duration::MAX` simulates a hung disk, so wait until the simulation changes the delay.
         while delay() == std::time::Duration::MAX {
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;

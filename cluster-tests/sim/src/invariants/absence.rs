@@ -148,7 +148,7 @@ fn space(node: &SimNode) -> Option<Space> {
 fn installed_snapshots(world: &World) -> BTreeMap<(u64, u64), u64> {
     let mut counts = BTreeMap::new();
     for node in world.nodes() {
-        let groups = node.up().map(|up| up.internals.groups.list()).unwrap_or_default();
+        let groups = node.up().map_or_default(|up| up.internals.groups.list());
         counts.extend(
             groups
                 .iter()

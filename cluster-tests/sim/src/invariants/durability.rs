@@ -22,11 +22,7 @@ pub fn check(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent>>) {
     // Occurrences of each (workflow id, signal name) across all runs. Request ids are only deduplicated within a run.
     let mut signals: BTreeMap<(String, String), u64> = BTreeMap::new();
     for (run_id, events) in histories {
-        let workflow_id = known
-            .runs
-            .get(run_id)
-            .map(|run| run.workflow_id.clone())
-            .unwrap_or_default();
+        let workflow_id = known.runs.get(run_id).map_or_default(|run| run.workflow_id.clone());
         let mut here = BTreeSet::new();
         exactly_once::updates(world, run_id, events);
         if !known.reset.contains(&workflow_id) {

@@ -124,7 +124,7 @@ pub fn updates(world: &World, run_id: &str, events: &[HistoryEvent]) {
             Some(Attributes::WorkflowExecutionUpdateCompletedEventAttributes(a)) => (false, a.meta.as_ref()),
             _ => continue,
         };
-        let id = meta.map(|meta| meta.update_id.clone()).unwrap_or_default();
+        let id = meta.map_or_default(|meta| meta.update_id.clone());
         *seen.entry((accepted, id)).or_default() += 1;
     }
     for ((accepted, id), times) in seen.into_iter().filter(|(_, times)| *times > 1) {
@@ -144,11 +144,7 @@ pub fn one_open_run(world: &World, histories: &BTreeMap<String, Vec<HistoryEvent
             let time = event.and_then(|event| event.event_time).unwrap_or_default();
             i128::from(time.seconds) * 1_000_000_000 + i128::from(time.nanos)
         };
-        let workflow_id = known
-            .runs
-            .get(run_id)
-            .map(|run| run.workflow_id.clone())
-            .unwrap_or_default();
+        let workflow_id = known.runs.get(run_id).map_or_default(|run| run.workflow_id.clone());
         // Skip workflows that were reset. A reset copies earlier events with their timestamps, so the runs seem to
         // overlap.
         if known.reset.contains(&workflow_id) {

@@ -92,8 +92,7 @@ fn rows_hash(store: &ModelStore, status: &GroupStatus) -> u64 {
     };
     for (key, value) in store
         .page(&range, Direction::Forward, limit)
-        .map(|page| page.rows)
-        .unwrap_or_default()
+        .map_or_default(|page| page.rows)
     {
         hash.update(&(key.len() as u64).to_le_bytes());
         hash.update(&key);

@@ -46,11 +46,7 @@ pub fn has_acted(known: &Observed, id: &str, decided: Option<i64>) -> bool {
 fn runs_by_time<'a>(known: &Observed, id: &str, all: impl Iterator<Item = &'a String>) -> BTreeMap<i64, Vec<&'a str>> {
     let mut runs: BTreeMap<i64, Vec<&str>> = BTreeMap::new();
     for run_id in all {
-        let workflow_id = known
-            .runs
-            .get(run_id)
-            .map(|run| run.workflow_id.as_str())
-            .unwrap_or_default();
+        let workflow_id = known.runs.get(run_id).map_or_default(|run| run.workflow_id.as_str());
         let time = workflow_id.strip_prefix(id).and_then(|rest| rest.strip_prefix('-'));
         if let Some(time) = time.and_then(|time| Timestamp::from_str(time).ok()) {
             runs.entry(time.seconds).or_default().push(run_id);

@@ -100,8 +100,7 @@ pub(super) async fn runner_killed(cluster: &TestCluster) -> anyhow::Result<()> {
         api.clone()
             .describe_batch_operation(request)
             .await
-            .map(tonic::Response::into_inner)
-            .unwrap_or_default()
+            .map_or_default(tonic::Response::into_inner)
     };
     let attempt = async || {
         let request = DescribeWorkflowExecutionRequest {

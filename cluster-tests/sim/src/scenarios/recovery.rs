@@ -364,7 +364,7 @@ impl Cast {
         let mut token = Bytes::new();
         until("a workflow task", async || {
             let task = self.api.clone().poll_workflow_task_queue(timed(request.clone())).await;
-            token = task.map(|task| task.into_inner().task_token).unwrap_or_default();
+            token = task.map_or_default(|task| task.into_inner().task_token);
             !token.is_empty()
         })
         .await?;

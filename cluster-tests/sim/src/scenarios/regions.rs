@@ -175,7 +175,7 @@ async fn watch_backups(cluster: &TestCluster) -> anyhow::Result<()> {
 fn terms(cluster: &TestCluster) -> BTreeMap<(u64, u64), u64> {
     let mut terms = BTreeMap::new();
     for node in cluster.world.nodes() {
-        let replicas = node.up().map(|up| statuses(&up)).unwrap_or_default();
+        let replicas = node.up().map_or_default(|up| statuses(&up));
         terms.extend(
             replicas
                 .iter()

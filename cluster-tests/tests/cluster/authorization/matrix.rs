@@ -111,7 +111,7 @@ impl Rpc {
             drop(request.try_set_field_by_name("namespace", Value::String(namespace.to_owned())));
             prost::Message::encode_to_vec(&request)
         };
-        let request = self.input.clone().map(encode).unwrap_or_default();
+        let request = self.input.clone().map_or_default(encode);
         denial(
             &client
                 .send_encoded(&format!("/{}/{}", self.service, self.method), request.into())
@@ -209,8 +209,7 @@ async fn metrics_status(port: u16, client: &Client) -> String {
     let header = client
         .token
         .as_ref()
-        .map(|token| format!("Authorization: Bearer {token}\r\n"))
-        .unwrap_or_default();
+        .map_or_default(|token| format!("Authorization: Bearer {token}\r\n"));
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.expect("the port is open");
     stream
         .write_all(format!("GET /metrics HTTP/1.0\r\n{header}\r\n").as_bytes())

@@ -62,9 +62,7 @@ async fn nexus_routes_need_the_write_role_and_keep_credentials_from_workers() {
 
 /// Sends an empty request and returns its status, retrying while the node is unavailable.
 async fn post(address: &str, path: &str, token: Option<&str>) -> u16 {
-    let credentials = token
-        .map(|token| format!("authorization: Bearer {token}\r\n"))
-        .unwrap_or_default();
+    let credentials = token.map_or_default(|token| format!("authorization: Bearer {token}\r\n"));
     let request = format!("POST {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n{credentials}{SECRETS}\r\n");
     until(path, WAIT, || async {
         let mut stream = TcpStream::connect(address).await?;

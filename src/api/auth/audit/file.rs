@@ -301,12 +301,12 @@ impl Writer {
 fn open(path: &Path) -> io::Result<File> {
     let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
     // A crash may have left a partial line. End it with a newline, so that it does not corrupt the next line.
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     if let Some(offset) = file.metadata()?.len().checked_sub(1)
         && File::open(path)
             .and_then(|file| file.read_exact_at(&mut last, offset))
             .is_ok()
-        && last != [b'\n']
+        && last != *b"\n"
     {
         file.write_all(b"\n")?;
     }

@@ -45,11 +45,7 @@ struct KeySet {
 impl KeySource {
     /// Creates a source. It starts with the keys of `previous`, so that a reload during an outage loses none.
     pub fn new(location: KeyLocation, previous: Option<&Self>) -> Self {
-        let current = RwLock::new(
-            previous
-                .map(|previous| previous.current.read().clone())
-                .unwrap_or_default(),
-        );
+        let current = RwLock::new(previous.map_or_default(|previous| previous.current.read().clone()));
         Self {
             location,
             current,

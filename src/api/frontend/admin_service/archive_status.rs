@@ -65,8 +65,7 @@ pub(crate) async fn archive_status(admin: &Admin, request: ArchiveStatusRequest)
         .control
         .archives()
         .default_uri()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+        .map_or_default(ToString::to_string);
     Ok(ArchiveStatusResponse {
         namespaces,
         default_uri,

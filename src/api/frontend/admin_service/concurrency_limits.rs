@@ -296,7 +296,7 @@ fn signed(caller: Option<&Claims>, reason: String) -> Result<ConcurrencyLimit> {
         return Err(reply::invalid_argument(text));
     }
     Ok(ConcurrencyLimit {
-        updated_by: caller.map(creator).unwrap_or_default(),
+        updated_by: caller.map_or_default(creator),
         reason,
         ..ConcurrencyLimit::default()
     })

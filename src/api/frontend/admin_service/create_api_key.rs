@@ -46,7 +46,7 @@ pub(crate) async fn create_api_key(
         role: request.role,
         cluster_wide: request.cluster_wide,
         namespace_ids: namespace_ids?.into_iter().collect(),
-        created_by: caller.as_deref().map(creator).unwrap_or_default(),
+        created_by: caller.as_deref().map_or_default(creator),
         ..ApiKey::default()
     };
     let ttl = request.ttl.unwrap_or(duration(TTL_DAYS_DEFAULT * DAY_NANOS));

@@ -34,8 +34,7 @@ pub(crate) async fn create_join_token(
         .router
         .peers()
         .tls_credentials()
-        .map(|own| own.token_secret.clone())
-        .unwrap_or_default();
+        .map_or_default(|own| own.token_secret.clone());
     let nonce = Bytes::copy_from_slice(&rand::random::<[u8; 32]>());
     let secret = token::derive_expiring(&ca_secret, &nonce);
     let parsed = token::parse(&secret).expect("a generated token is valid");

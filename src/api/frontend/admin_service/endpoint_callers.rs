@@ -62,7 +62,7 @@ pub(crate) async fn list_endpoint_callers(admin: &Admin) -> Result<ListEndpointC
             .filter_map(|id| view.namespace_by_id(id));
         let mut namespaces: Vec<String> = known.map(|namespace| namespace.record.name.clone()).collect();
         namespaces.sort();
-        let endpoint = endpoint.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
+        let endpoint = endpoint.spec.as_ref().map_or_default(|spec| spec.name.clone());
         SetEndpointCallersRequest {
             endpoint,
             any: callers.is_none(),

@@ -52,7 +52,7 @@ pub(crate) async fn list_task_queues(
         ..next.ok_or_else(errors::bad_list_token)?
     };
     let (queues, next) = admin.namespace_data.task_queues(selection, deadline).await?;
-    let next_page_token = next.map(|next| next.encode_to_vec().into()).unwrap_or_default();
+    let next_page_token = next.map_or_default(|next| next.encode_to_vec().into());
     Ok(ListTaskQueuesResponse {
         queues,
         next_page_token,

@@ -20,8 +20,7 @@ pub(crate) async fn parse_filter(
         .order_by
         .into_iter()
         .next()
-        .map(|by| (by.name, by.descending))
-        .unwrap_or_default();
+        .map_or_default(|by| (by.name, by.descending));
     Ok(ParseFilterResponse {
         condition: condition.to_owned(),
         rest: rest.to_owned(),

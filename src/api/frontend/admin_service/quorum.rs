@@ -85,7 +85,7 @@ impl ReplicaReports {
             .chain(self.placements.keys().copied())
             .collect();
 
-        let placement = |group: u64| self.placements.get(&group).map(Vec::as_slice).unwrap_or_default();
+        let placement = |group: u64| self.placements.get(&group).map_or_default(Vec::as_slice);
         groups
             .into_iter()
             .filter(|group| self.needs(*group, placement(*group), node))

@@ -228,7 +228,7 @@ async fn finish(
         is_lossless,
         is_recorded: view.ownership().is_none_or(|known| !ownership::is_unrecorded(known)),
         is_backed_up: has_point(&view),
-        backup_destination: scheduled.map(|target| target.uri.clone()).unwrap_or_default(),
+        backup_destination: scheduled.map_or_default(|target| target.uri.clone()),
         restore: view.cluster.restore.clone(),
         notes,
     })

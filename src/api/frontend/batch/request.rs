@@ -394,7 +394,7 @@ mod tests {
                 ..job(operation)
             };
             let filter = filter(&request, &BTreeMap::new(), 0).map_err(|error| error.to_string())?;
-            Ok::<_, String>(filter.map(|filter| filter.to_string()).unwrap_or_default())
+            Ok::<_, String>(filter.map_or_default(|filter| filter.to_string()))
         };
         let open = "ExecutionStatus IN ('Running', 'Paused')";
         let asked = "NOT TemporalNamespaceDivision IS NOT NULL AND WorkflowType = 'T'";

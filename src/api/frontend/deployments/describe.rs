@@ -114,8 +114,7 @@ fn compute_summary(config: &ComputeConfig) -> ComputeConfigSummary {
         let provider_type = group
             .provider
             .as_ref()
-            .map(|provider| provider.r#type.clone())
-            .unwrap_or_default();
+            .map_or_default(|provider| provider.r#type.clone());
         (
             id.clone(),
             ComputeConfigScalingGroupSummary {

@@ -172,8 +172,7 @@ mod tests {
         };
         check(&spec, &Settings::default())
             .err()
-            .map(|error| error.message)
-            .unwrap_or_default()
+            .map_or_default(|error| error.message)
     }
 
     fn external(url: &str) -> Option<Variant> {

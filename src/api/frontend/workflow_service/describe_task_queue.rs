@@ -173,9 +173,7 @@ fn versioning_info(routing: Option<&QueueRouting>) -> TaskQueueVersioningInfo {
     TaskQueueVersioningInfo {
         current_version: versioning::legacy_string(current),
         current_deployment_version: current.cloned(),
-        ramping_version: ramp
-            .map(|ramp| versioning::legacy_string(ramp.ramping.as_ref()))
-            .unwrap_or_default(),
+        ramping_version: ramp.map_or_default(|ramp| versioning::legacy_string(ramp.ramping.as_ref())),
         ramping_deployment_version: ramp.and_then(|ramp| ramp.ramping.clone()),
         ramping_version_percentage: ramp.map_or(0.0, |ramp| ramp.ramp_percentage),
         update_time: Some(changes.into_iter().flatten().max_by_key(nanos).unwrap_or(default_time)),

@@ -17,8 +17,7 @@ pub async fn handle(frontend: Frontend, call: Call, request: ListSchedulesReques
     let namespace_id = frontend
         .meta()
         .namespace(namespace)
-        .map(|entry| entry.record.id.clone())
-        .unwrap_or_default();
+        .map_or_default(|entry| entry.record.id.clone());
     let now = frontend.query_time(&[]);
     let mut schedules = Vec::new();
     for execution in page.executions {

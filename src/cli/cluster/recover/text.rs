@@ -54,12 +54,11 @@ pub(super) fn dry_run(args: &Args, report: &Report) -> String {
 
 /// Returns the commands that start a new cluster from the written point.
 pub(super) fn next_steps(args: &Args, point: &PointRef) -> String {
-    let from = args.to.as_ref().map(quoted).unwrap_or_default();
+    let from = args.to.as_ref().map_or_default(quoted);
     let old = args
         .data_dir
         .first()
-        .map(|dir| dir.components().as_path().display().to_string())
-        .unwrap_or_default();
+        .map_or_default(|dir| dir.components().as_path().display().to_string());
     let new = quoted(format_args!("{old}-new"));
     format!(
         "\nWrote restore point {}. The surviving disks are unchanged.\n\n\
@@ -238,6 +237,5 @@ fn command(args: &Args) -> String {
 fn key_flag(args: &Args) -> String {
     args.key_file
         .as_ref()
-        .map(|file| format!(" --key-file {}", quoted(file.display())))
-        .unwrap_or_default()
+        .map_or_default(|file| format!(" --key-file {}", quoted(file.display())))
 }

@@ -129,11 +129,7 @@ impl Queue {
         // A query is offered on its own, without a backlog report. So count it as added, and keep the shard's previous
         // report.
         if levels.is_empty() {
-            let version = offer
-                .tasks
-                .first()
-                .map(|task| task.target_version.clone())
-                .unwrap_or_default();
+            let version = offer.tasks.first().map_or_default(|task| task.target_version.clone());
             // Queries have priority 0.
             self.throughput((version, 0), now).added.add(1, now);
         } else {

@@ -198,11 +198,7 @@ impl NamespaceDeployments {
     /// Adds `change` to the number of a deployment's versions that have a queue, and derives the queue's routing.
     fn update_queue(&mut self, deployment: &str, kind: i32, queue: &str, change: isize) {
         let queues = Arc::make_mut(self.queues.entry(kind).or_default());
-        let mut versions = queues
-            .remove(queue)
-            .map(Arc::unwrap_or_clone)
-            .unwrap_or_default()
-            .versions;
+        let mut versions = queues.remove(queue).map_or_default(Arc::unwrap_or_clone).versions;
         let count = versions.remove(deployment).unwrap_or(0).saturating_add_signed(change);
         if count > 0 {
             versions.insert(deployment.to_owned(), count);

@@ -75,11 +75,7 @@ impl Model {
 
     fn set(&mut self, nodes: impl IntoIterator<Item = u64>, state: State) {
         for node in nodes {
-            let known = self
-                .view
-                .member(node)
-                .map(|known| Member::clone(known))
-                .unwrap_or_default();
+            let known = self.view.member(node).map_or_default(|known| Member::clone(known));
             self.write(
                 &Key::Member { node },
                 &Member {

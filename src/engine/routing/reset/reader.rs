@@ -248,11 +248,7 @@ impl<'a> Reader<'a> {
                 self.next_event_id = id;
                 self.fetch(1).await?;
             }
-            let encoded = self
-                .page
-                .front()
-                .map(|(encoded, _)| encoded.clone())
-                .unwrap_or_default();
+            let encoded = self.page.front().map_or_default(|(encoded, _)| encoded.clone());
             bytes += encoded.len();
             if bytes > MESSAGE_BYTES_MAX {
                 let message = "The requests to other workflows that are pending at the reset point are too large; \

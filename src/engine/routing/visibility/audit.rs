@@ -166,6 +166,10 @@ impl VisibilityClient {
 }
 
 /// Rewrites the rows that an audit has found to be wrong. If that fails, returns the response to the audit.
+#[expect(
+    clippy::result_large_err,
+    reason = "the error is the response, which the caller returns as it is"
+)]
 async fn reindex(
     shard: &Shard,
     slot: Slot,

@@ -144,13 +144,7 @@ impl Actor {
 
         // The test clock may know of steps that the last epoch did not commit, so wake each entity that it tracks. The
         // wake's step tells the clock the entity's real state.
-        for key in actor
-            .ctx
-            .test_clock
-            .as_ref()
-            .map(|clock| clock.tracked())
-            .unwrap_or_default()
-        {
+        for key in actor.ctx.test_clock.as_ref().map_or_default(|clock| clock.tracked()) {
             actor.wake_now(&key);
         }
         Some(actor)

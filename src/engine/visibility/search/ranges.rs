@@ -279,7 +279,7 @@ impl<'a> Ranges<'a> {
     }
 
     fn key_of(&self, value: Option<&IndexValue<'_>>) -> Vec<u8> {
-        self.first.map(|sort| sort.key_of(value)).unwrap_or_default()
+        self.first.map_or_default(|sort| sort.key_of(value))
     }
 
     /// Returns the lead of rows that stand for `value` in a cover in order.

@@ -155,8 +155,8 @@ fn run() -> impl Strategy<Value = Visibility> {
             )| {
                 let open = matches!(status, Status::Running | Status::Paused);
                 let run_id = uuid::Uuid::from_u128(run_id).to_string();
-                let parent_id = parent.map(|parent| format!("w{parent}")).unwrap_or_default();
-                let parent_run_id = parent.map(|parent| format!("r{parent}")).unwrap_or_default();
+                let parent_id = parent.map_or_default(|parent| format!("w{parent}"));
+                let parent_run_id = parent.map_or_default(|parent| format!("r{parent}"));
                 Visibility {
                     workflow_id: format!("w{id}"),
                     workflow_type: format!("T{kind}"),

@@ -156,7 +156,7 @@ impl Draft<'_> {
     /// Records the size of each changed run and schedule in its head, and returns the change of the namespace's usage
     /// counters.
     fn count_usage(&mut self) -> Usage {
-        let of = |run: Option<&Arc<Run>>| run.map(|run| Usage::of_run(&run.head)).unwrap_or_default();
+        let of = |run: Option<&Arc<Run>>| run.map_or_default(|run| Usage::of_run(&run.head));
         let mut change = Usage::default();
         for run_id in self.writing.keys().filter(|run_id| !self.purged.contains(run_id)) {
             let Some(run) = self.entity.runs.get_mut(run_id) else {
@@ -173,7 +173,7 @@ impl Draft<'_> {
             record.counted_bytes = callback_bytes;
             change += Usage::of_entity(record);
         }
-        change = change - self.before.record.as_ref().map(Usage::of_entity).unwrap_or_default();
+        change = change - self.before.record.as_ref().map_or_default(Usage::of_entity);
         let before = self.before.schedule.as_ref();
         if let Some(now) = &mut self.entity.schedule
             && before.is_none_or(|old| {
@@ -182,11 +182,7 @@ impl Draft<'_> {
         {
             now.head.counted_bytes = usage::schedule_bytes(now);
         }
-        let of = |schedule: Option<&Schedule>| {
-            schedule
-                .map(|schedule| Usage::of_schedule(&schedule.head))
-                .unwrap_or_default()
-        };
+        let of = |schedule: Option<&Schedule>| schedule.map_or_default(|schedule| Usage::of_schedule(&schedule.head));
         change + of(self.entity.schedule.as_ref()) - of(before)
     }
 
@@ -277,7 +273,7 @@ impl Draft<'_> {
             head: Some(run.head.share()),
         });
         // Most runs have no memo or search attributes, and get no row for them.
-        let stored = before.map(|before| Arc::clone(&before.fields)).unwrap_or_default();
+        let stored = before.map_or_default(|before| Arc::clone(&before.fields));
         if !Arc::ptr_eq(&stored, &run.fields) && stored != run.fields {
             rows.push(Row::Fields {
                 run_id: run_id(),

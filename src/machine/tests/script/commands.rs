@@ -444,11 +444,7 @@ impl Commands {
                     self.keep_task(&name, next);
                 }
                 for started in &completed.eager_activities {
-                    let id = started
-                        .token
-                        .as_ref()
-                        .map(|token| token.activity_id.clone())
-                        .unwrap_or_default();
+                    let id = started.token.as_ref().map_or_default(|token| token.activity_id.clone());
                     self.activities.insert(id, started.clone());
                 }
             }

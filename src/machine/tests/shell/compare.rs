@@ -225,7 +225,7 @@ fn replayable_activity(activity: &record::Activity) -> record::Activity {
     let mut activity = activity.clone();
     // Changes made by an operator are not recorded in history.
     if let Some(original) = activity.original_options.take() {
-        activity.task_queue = original.task_queue.map(|queue| queue.name).unwrap_or_default();
+        activity.task_queue = original.task_queue.map_or_default(|queue| queue.name);
         activity.schedule_to_close_timeout = original.schedule_to_close_timeout;
         activity.schedule_to_start_timeout = original.schedule_to_start_timeout;
         activity.start_to_close_timeout = original.start_to_close_timeout;

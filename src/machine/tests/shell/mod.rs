@@ -193,7 +193,7 @@ impl Shell {
             let sends = slot.entity.sends.iter();
             sends
                 .map(|(sequence, send)| {
-                    let target = send.target.as_ref().map(name_of).unwrap_or_default();
+                    let target = send.target.as_ref().map_or_default(name_of);
                     (workflow_id.clone(), *sequence, target)
                 })
                 .collect()
@@ -245,8 +245,7 @@ impl Shell {
             .entity
             .sends
             .get(&sequence)
-            .map(|send| send.run_id.clone())
-            .unwrap_or_default();
+            .map_or_default(|send| send.run_id.clone());
         let reply_message = OutboxReply {
             sequence,
             run_id,
@@ -298,7 +297,7 @@ impl Shell {
 
     /// Returns the times at which the entity must be woken.
     pub fn deadlines(&self, workflow_id: &str) -> Deadlines {
-        self.entity(workflow_id).map(deadline).unwrap_or_default()
+        self.entity(workflow_id).map_or_default(deadline)
     }
 
     /// Returns whether the entity has a receipt for this outbox message.

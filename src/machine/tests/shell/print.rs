@@ -103,8 +103,7 @@ pub fn outcome(outcome: &Outcome, names: &mut Names) -> String {
         let soft = outcome
             .deadlines
             .soft
-            .map(|at| format!(" soft {}", time(at)))
-            .unwrap_or_default();
+            .map_or_default(|at| format!(" soft {}", time(at)));
         lines.push(format!("deadline {}{soft}", relative(outcome.deadlines.durable)));
     }
     lines.iter().map(|line| names.shorten(line) + "\n").collect()
@@ -127,7 +126,7 @@ fn reply_text(reply: &Reply) -> String {
                 .detail
                 .as_ref()
                 .map(|d| d.type_url.rsplit('.').next().unwrap_or("").to_string());
-            let detail = detail.map(|detail| format!(" [{detail}]")).unwrap_or_default();
+            let detail = detail.map_or_default(|detail| format!(" [{detail}]"));
             let setting = if rejection.setting.is_empty() {
                 String::new()
             } else {
@@ -148,11 +147,10 @@ fn reply_text(reply: &Reply) -> String {
 }
 
 pub fn event_line(event: &HistoryEvent) -> String {
-    let attributes = event.attributes.as_ref().map(compact).unwrap_or_default();
+    let attributes = event.attributes.as_ref().map_or_default(compact);
     let attributes = attributes
         .split_once('{')
-        .map(|(_, rest)| format!("{{{rest}"))
-        .unwrap_or_default();
+        .map_or_default(|(_, rest)| format!("{{{rest}"));
     let mut line = format!(
         "{} {} {attributes}",
         event.event_id,
@@ -305,8 +303,7 @@ fn row_lines(row: &Row) -> Vec<String> {
             };
             let attempt = task
                 .as_ref()
-                .map(|task| format!(" attempt {}", task.attempt))
-                .unwrap_or_default();
+                .map_or_default(|task| format!(" attempt {}", task.attempt));
             let priority = if key.priority == 3 {
                 String::new()
             } else {
@@ -353,17 +350,12 @@ fn row_lines(row: &Row) -> Vec<String> {
         Row::Deadline { due, armed } => vec![format!("{}deadline row {}", sign(*armed), time(*due))],
         Row::Send { sequence, send } => match send {
             Some(send) => {
-                let target = send
-                    .target
-                    .as_ref()
-                    .map(|target| target.encoded_id.as_str())
-                    .unwrap_or_default();
+                let target = send.target.as_ref().map_or_default(|target| target.encoded_id.as_str());
                 let kind = send
                     .input
                     .as_ref()
                     .and_then(|input| input.kind.as_ref())
-                    .map(compact)
-                    .unwrap_or_default();
+                    .map_or_default(compact);
                 match send.state() {
                     State::Pending => vec![format!("+send {} to {target}: {kind}", sequence_text(*sequence))],
                     state => vec![format!("send {} to {target} is {state:?}", sequence_text(*sequence))],
@@ -404,8 +396,7 @@ fn row_lines(row: &Row) -> Vec<String> {
         } => {
             let parent = permit
                 .parent_at_depth
-                .map(|depth| format!(" as a parent at depth {depth}"))
-                .unwrap_or_default();
+                .map_or_default(|depth| format!(" as a parent at depth {depth}"));
             vec![format!(
                 "+permit {run_id} {:?} {:?}{parent}",
                 permit.workflow_type, permit.fairness_key
@@ -597,7 +588,7 @@ fn print(tree: &Tree) -> String {
     match tree {
         Tree::Word(word) => word.clone(),
         Tree::Text(text) => format!("{text:?}"),
-        Tree::Tuple(name, items) if name == "Some" => items.first().map(print).unwrap_or_default(),
+        Tree::Tuple(name, items) if name == "Some" => items.first().map_or_default(print),
         Tree::Tuple(name, items) => {
             let items: Vec<String> = items.iter().map(print).collect();
             let inner = items.join(", ");
@@ -631,9 +622,7 @@ fn print_struct(name: &str, fields: &[(String, Tree)]) -> String {
         "WorkflowTaskToken" => return format!("token{{transitions: {}}}", number("transitions").unwrap_or(0)),
         "Payload" => {
             let data = fields.iter().find(|(name, _)| name == "data");
-            return data
-                .map(|(_, tree)| format!("‹{}›", print(tree).trim_matches('"')))
-                .unwrap_or_default();
+            return data.map_or_default(|(_, tree)| format!("‹{}›", print(tree).trim_matches('"')));
         }
         _ => {}
     }

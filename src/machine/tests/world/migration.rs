@@ -19,7 +19,7 @@ impl World {
         copy.now = self.shell.now;
         for workflow_id in self.shell.workflow_ids() {
             let source = self.shell.with_all_runs(&workflow_id).expect("a listed entity");
-            let copied = copy.store(&workflow_id).map(Store::run_ids).unwrap_or_default();
+            let copied = copy.store(&workflow_id).map_or_default(Store::run_ids);
             for run_id in copied.into_iter().filter(|run_id| !source.runs.contains_key(run_id)) {
                 import(copy, &workflow_id, import::Kind::Remove(run_id));
             }

@@ -431,17 +431,14 @@ impl World {
         sticky: bool,
     ) -> RespondWorkflowTaskCompletedRequest {
         let run = self.run(&token.workflow_id, &token.run_id);
-        let known = run.as_ref().map(pending).unwrap_or_default();
+        let known = run.as_ref().map_or_default(pending);
         RespondWorkflowTaskCompletedRequest {
             commands: commands
                 .iter()
                 .map(|command| commands::command(command, &known))
                 .collect(),
             sticky_attributes: sticky.then(sticky_attributes),
-            messages: run
-                .as_ref()
-                .map(|run| updates::messages(run, self.polls))
-                .unwrap_or_default(),
+            messages: run.as_ref().map_or_default(|run| updates::messages(run, self.polls)),
             capabilities: Some(updates::capabilities(self.polls)),
             ..RespondWorkflowTaskCompletedRequest::default()
         }

@@ -37,7 +37,7 @@ impl World {
         let Some(store) = self.shell.store(&workflow_id) else {
             return;
         };
-        let current = self.current(&workflow_id).map(|run| run.id.clone()).unwrap_or_default();
+        let current = self.current(&workflow_id).map_or_default(|run| run.id.clone());
         let run_id = store
             .run_ids()
             .into_iter()

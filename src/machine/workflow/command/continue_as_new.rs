@@ -74,8 +74,7 @@ fn validated(
     let name = command
         .workflow_type
         .as_ref()
-        .map(|t: &WorkflowType| t.name.clone())
-        .unwrap_or_default();
+        .map_or_default(|t: &WorkflowType| t.name.clone());
     let length = name.len();
     let limit = ctx.limits.id_bytes_max;
     if length > limit {

@@ -151,11 +151,7 @@ fn check(
     let step_ctx = draft.ctx();
     let namespace = &target.namespace;
     let workflow_id = command.workflow_id.clone();
-    let workflow_type = command
-        .workflow_type
-        .as_ref()
-        .map(|t| t.name.clone())
-        .unwrap_or_default();
+    let workflow_type = command.workflow_type.as_ref().map_or_default(|t| t.name.clone());
     let details = format!("WorkflowId={workflow_id} WorkflowType={workflow_type} Namespace={namespace}");
     check_ids(&workflow_id, &workflow_type, namespace, step_ctx.limits.id_bytes_max).map_err(bad)?;
 

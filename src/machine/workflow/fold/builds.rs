@@ -140,7 +140,7 @@ impl Builds {
         } else {
             format!("{behavior:?}")
         };
-        self.deployment = Some([name, version.as_ref().map(version_string).unwrap_or_default(), behavior]);
+        self.deployment = Some([name, version.as_ref().map_or_default(version_string), behavior]);
     }
 }
 
@@ -162,7 +162,7 @@ struct KeywordList {
 
 impl KeywordList {
     fn of(run: &Run, name: &str) -> Self {
-        let entries = attribute(run, name).map(payload::words).unwrap_or_default();
+        let entries = attribute(run, name).map_or_default(payload::words);
         let bytes = 1 + entries
             .iter()
             .map(|entry| payload::list_entry_len(entry))

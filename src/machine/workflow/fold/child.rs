@@ -21,7 +21,7 @@ pub fn initiated(
         namespace: a.namespace.clone(),
         namespace_id: a.namespace_id.clone(),
         workflow_id: a.workflow_id.clone(),
-        workflow_type: a.workflow_type.as_ref().map(|t| t.name.clone()).unwrap_or_default(),
+        workflow_type: a.workflow_type.as_ref().map_or_default(|t| t.name.clone()),
         parent_close_policy: a.parent_close_policy,
         ..record::Child::default()
     };

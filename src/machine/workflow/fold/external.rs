@@ -59,9 +59,7 @@ fn pending(
     execution: Option<&WorkflowExecution>,
     control: &str,
 ) -> record::External {
-    let (workflow_id, run_id) = execution
-        .map(|e| (e.workflow_id.clone(), e.run_id.clone()))
-        .unwrap_or_default();
+    let (workflow_id, run_id) = execution.map_or_default(|e| (e.workflow_id.clone(), e.run_id.clone()));
     record::External {
         initiated_event_id,
         namespace: namespace.into(),

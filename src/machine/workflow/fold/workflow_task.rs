@@ -119,9 +119,7 @@ fn copy_versioning(head: &mut record::Head, a: &WorkflowTaskCompletedEventAttrib
     versioning.deployment_version.clone_from(&a.deployment_version);
     // Older tools display this deprecated field.
     let version = a.deployment_version.as_ref();
-    versioning.version = version
-        .map(|v| format!("{}.{}", v.deployment_name, v.build_id))
-        .unwrap_or_default();
+    versioning.version = version.map_or_default(|v| format!("{}.{}", v.deployment_name, v.build_id));
 }
 
 /// Adds a reset point if this is the first completion by the worker's build. Returns whether it added one.

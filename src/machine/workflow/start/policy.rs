@@ -115,5 +115,5 @@ fn already_started(record: &record::Entity, message: String) -> Rejection {
 pub(crate) fn start_request_id(record: &record::Entity) -> String {
     let mut ids = record.request_ids.iter();
     let started = ids.find(|(_, info)| info.event_type == EventType::WorkflowExecutionStarted as i32);
-    started.map(|(id, _)| id.clone()).unwrap_or_default()
+    started.map_or_default(|(id, _)| id.clone())
 }

@@ -110,16 +110,13 @@ pub fn link_to_request(draft: &Draft<'_>, run_id: &str, request_id: &str, event_
 
 /// Returns the run id, first run id and status of the current run.
 fn current(draft: &Draft<'_>) -> (String, String, i32) {
-    draft
-        .record()
-        .map(|record| {
-            (
-                record.current_run_id.clone(),
-                record.first_run_id.clone(),
-                record.current_status,
-            )
-        })
-        .unwrap_or_default()
+    draft.record().map_or_default(|record| {
+        (
+            record.current_run_id.clone(),
+            record.first_run_id.clone(),
+            record.current_status,
+        )
+    })
 }
 
 fn link_to_first_event(draft: &Draft<'_>, run_id: &str) -> Link {

@@ -48,7 +48,7 @@ fn build(
         attempt: task.attempt,
         started_event: Some(started_event.clone()),
         transitions: run.head.transitions,
-        task_queue: task.queue.as_ref().map(|queue| queue.name.clone()).unwrap_or_default(),
+        task_queue: task.queue.as_ref().map_or_default(|queue| queue.name.clone()),
         stamp: run.head.workflow_task_stamp,
         // Temporal's failover version, which this server does not use.
         version: 0,

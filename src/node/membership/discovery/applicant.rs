@@ -71,7 +71,7 @@ impl Applicant {
             Role::Restart | Role::Bootstrap { .. } | Role::Join { .. } => None,
         };
         let candidate = restored_start::candidate(key, node.me, restored);
-        let restored_shards = restored.map(restored_start::shards).unwrap_or_default();
+        let restored_shards = restored.map_or_default(restored_start::shards);
         // A standby ignores its earlier promise. That is safe, because a promotion chooses other first members only
         // once the earlier first members cannot form a quorum.
         let promise = if node.config.standby_of.is_some() {

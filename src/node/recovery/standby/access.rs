@@ -38,7 +38,7 @@ impl Standby {
             }
             was_failing = error.is_some();
             has_passed = !was_failing;
-            let problem = error.map(|error| error.to_string()).unwrap_or_default();
+            let problem = error.map_or_default(|error| error.to_string());
             self.update(|state| state.report.write_problem = problem);
 
             if was_failing {
@@ -62,7 +62,7 @@ impl Standby {
                 retries.reset();
                 ARCHIVE_CHECK_INTERVAL
             };
-            let problem = error.map(|error| error.to_string()).unwrap_or_default();
+            let problem = error.map_or_default(|error| error.to_string());
             self.update(|state| state.report.archive_problem = problem);
 
             let mut states = self.state.subscribe();

@@ -226,7 +226,7 @@ fn child_that_writes_until_it_is_killed() {
     };
     let store = RocksStore::open(Path::new(&directory), options()).expect("the store opens");
     let first = count(store.get(b"count").expect("the read succeeds"));
-    for number in first + 1.. {
+    for number in first + 1..=u64::MAX {
         store.write(&growing(number)).expect("the write succeeds");
         if number.is_multiple_of(500) {
             if number.is_multiple_of(FLUSH_INTERVAL) {

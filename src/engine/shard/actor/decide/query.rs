@@ -139,8 +139,7 @@ impl Actor {
             let results = complete
                 .request
                 .as_mut()
-                .map(|r| std::mem::take(&mut r.query_results))
-                .unwrap_or_default();
+                .map_or_default(|r| std::mem::take(&mut r.query_results));
             let (answered, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut cached.queries)
                 .into_iter()
                 .partition(|q| results.contains_key(&q.id.to_string()));

@@ -50,8 +50,7 @@ impl Commands {
                     schedule: Some(schedule(line)),
                     conflict_token: line
                         .number("token")
-                        .map(|token| Bytes::copy_from_slice(&token.to_be_bytes()))
-                        .unwrap_or_default(),
+                        .map_or_default(|token| Bytes::copy_from_slice(&token.to_be_bytes())),
                     request_id: self.request_id(line),
                     search_attributes: search_attributes(line),
                     ..UpdateScheduleRequest::default()

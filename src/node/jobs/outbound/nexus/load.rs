@@ -68,7 +68,7 @@ pub(super) fn load(
         // A standalone operation stores its input in a started event.
         Some(Attributes::WorkflowExecutionStartedEventAttributes(started)) => (
             standalone::input(&started),
-            head.standalone.map(|stored| stored.nexus_header).unwrap_or_default(),
+            head.standalone.map_or_default(|stored| stored.nexus_header),
         ),
         _ => return Ok(None),
     };

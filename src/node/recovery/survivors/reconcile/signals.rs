@@ -344,10 +344,7 @@ fn reachable_since(run: &Run, start_time: UnixNanos) -> UnixNanos {
 }
 
 fn digest(name: &str, input: Option<&Payloads>) -> u64 {
-    xxh3_64_with_seed(
-        &input.map(Message::encode_to_vec).unwrap_or_default(),
-        xxh3_64(name.as_bytes()),
-    )
+    xxh3_64_with_seed(&input.map_or_default(Message::encode_to_vec), xxh3_64(name.as_bytes()))
 }
 
 fn time(event: &HistoryEvent) -> UnixNanos {
