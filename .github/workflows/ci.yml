@@ -36,11 +36,7 @@ jobs:
           persist-credentials: false
           # The test of upgrades builds an earlier commit.
           fetch-depth: 0
-      - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
-        with:
-          go-version-file: cluster-tests/sdk/go/go.mod
-          cache: false
-      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+      - uses: ./.github/actions/test-tools
       # The fault tests need root for network namespaces and loop devices. Those that limit a node's CPU, disk or memory
       # need version 1 control groups, which these machines lack. No other test may be skipped.
       - name: Run the tests

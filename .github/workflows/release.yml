@@ -49,10 +49,10 @@ jobs:
           grep -Fx "## ${version%%-*}" CHANGELOG.md
       - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - uses: actions/setup-node@249970729cb0ef3589644e2896645e5dc5ba9c38 # v6.5.0
         with:
-          node-version: 24
+          node-version: 26
       - if: runner.os == 'Linux'
         uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
         with:
@@ -60,6 +60,7 @@ jobs:
           cache: false
       - if: runner.os == 'Linux'
         uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+      - run: rustup update stable --no-self-update
       - name: Install GNU tools
         if: runner.os == 'macOS'
         run: |
@@ -102,6 +103,9 @@ jobs:
           path: files
           pattern: files-*
           merge-multiple: true
+      - uses: actions/setup-python@ece7cb06caefa5fff74198d8649806c4678c61a1 # v6.3.0
+        with:
+          python-version-file: .python-version
       - name: Check that each package has the notices, and the binary of its platform's archive
         run: scripts/deploy/check_files.py files
 
@@ -120,11 +124,7 @@ jobs:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
-      - uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
-        with:
-          go-version-file: cluster-tests/sdk/go/go.mod
-          cache: false
-      - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+      - uses: ./.github/actions/test-tools
       - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
         with:
           name: files-${{ matrix.runner }}
@@ -220,7 +220,7 @@ jobs:
           merge-multiple: true
       - uses: actions/setup-node@249970729cb0ef3589644e2896645e5dc5ba9c38 # v6.5.0
         with:
-          node-version: 24
+          node-version: 26
       - name: Publish the binaries, and then the package that depends on them
         run: |
           version=${GITHUB_REF_NAME#v}

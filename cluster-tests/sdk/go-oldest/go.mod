@@ -1,6 +1,6 @@
 module bristlecone/oldest-sdk
 
-go 1.26.0
+go 1.27.0
 
 require (
 	go.temporal.io/api v1.24.0

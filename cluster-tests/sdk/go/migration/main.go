@@ -256,8 +256,7 @@ func runQueries() {
 	for seen := 0; !isStopped.Load(); time.Sleep(100 * time.Millisecond) {
 		began := time.Now()
 		response, err := connection.QueryWorkflow(ctx, "go-ledger", "", "fees")
-		var timeout *serviceerror.DeadlineExceeded
-		if errors.As(err, &timeout) {
+		if _, ok := errors.AsType[*serviceerror.DeadlineExceeded](err); ok {
 			timeouts = append(timeouts, fmt.Sprint(began.UnixMilli(), "-", time.Now().UnixMilli()))
 			continue
 		}
