@@ -136,6 +136,9 @@ async def test_a_long_cutover_loses_no_time_to_jitter_the_catchup_window_or_an_o
         times = await times_of(here, "brief")
         assert delayed <= set(times) and len(times) == len(set(times)), times
         times = [it for it in await times_of(here, "busy") if it > began]
+        # A time from just before the cutover may have been delayed too, and its run comes first.
+        if not times:
+            return False
         assert times == list(range(times[0], times[-1] + 1, 6))
         return times[-1] > ended
 

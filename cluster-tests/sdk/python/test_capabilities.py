@@ -49,7 +49,7 @@ CAPABILITIES = {
     "test_completion_callback_reaches_a_handler": "standalone_nexus_operation_nexus_handler_callbacks",
     "test_batch_jobs_end_standalone_operations": "standalone_nexus_operation_batch_operations",
     "test_result_of_an_update_uses_the_key_of_its_endpoint": "workflow_update_callbacks",
-    None: "server_scaled_deployments server_scaled_provider_cloud_run",
+    None: "server_scaled_deployments server_scaled_provider_cloud_run automatic_activity_rescheduling",
 }
 
 # Turns on every capability that is off by default.

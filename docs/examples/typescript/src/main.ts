@@ -8,6 +8,8 @@ import { greeting } from './workflows';
 
 async function run(): Promise<void> {
   const { connectionOptions, namespace } = loadClientConnectConfig();
+  // With TLS, Node.js needs the server's name instead of its IP address.
+  connectionOptions.address = connectionOptions.address?.replace(/^127\.0\.0\.1:/, 'localhost:');
   const taskQueue = 'hello-typescript';
   const native = await NativeConnection.connect(connectionOptions);
   const worker = await Worker.create({
