@@ -109,6 +109,10 @@ class Visitor:
         self.pending.clear()
         self.page.goto(path)
 
+    def follow(self, name):
+        """Loads the target of a link. A list navigates to itself just after it has appeared, which cancels a click."""
+        self.restart(self.page.get_by_role("link", name=name).first.get_attribute("href"))
+
     def sees(self, text, **options):
         expect(self.page.get_by_text(text).locator("visible=true").first).to_be_visible(**options)
 
@@ -224,7 +228,7 @@ def test_page(ui, places, name):
 )
 def test_a_list_links_to_a_purged_run_or_an_odd_id(ui, page, link, text):
     ui.open(f"{HOME}/{page}", link)
-    ui.page.get_by_role("link", name=link).first.click()
+    ui.follow(link)
     ui.sees(text)
 
 
@@ -326,8 +330,7 @@ def test_create_edit_and_delete_a_nexus_endpoint(ui):
     ui.page.get_by_test_id("task-queue").fill("first")
     ui.submit("nexus-form-submit-button")
     ui.open("/nexus", "payments")
-    # The list navigates to itself 350 ms after it has appeared, which would cancel a click on its link.
-    ui.restart(ui.page.get_by_role("link", name="payments").get_attribute("href"))
+    ui.follow("payments")
     ui.page.locator("a[href$='/edit']:visible").click()
     ui.page.get_by_test_id("task-queue").fill("second")
     ui.submit("nexus-form-submit-button")

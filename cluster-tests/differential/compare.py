@@ -60,7 +60,7 @@ def flatten_outcome(outcome):
     """Flattens a response or an RPCError."""
     if not isinstance(outcome, RPCError):
         return {"code": "OK"} | dict(flatten(outcome, ""))
-    fields = {"code": outcome.status.name, "error.message": outcome.message}
+    fields = {"code": outcome.status.name, "error.message": with_plain_spaces(outcome.message)}
     for detail in outcome.grpc_status.details:
         fields.update(flatten(detail, "error"))
     return fields
@@ -117,7 +117,12 @@ def flatten_json(value, path=""):
 
 
 def opaque_or(path, value):
-    return "<present>" if OPAQUE.search(path.rsplit(".", 1)[-1]) else str(value)
+    return "<present>" if OPAQUE.search(path.rsplit(".", 1)[-1]) else with_plain_spaces(str(value))
+
+
+def with_plain_spaces(text):
+    """Go's protobuf library deliberately varies the spaces in its texts from one build of Temporal to the next."""
+    return text.replace("proto:\xa0", "proto: ").replace('"  kind:', '" kind:')
 
 
 def join(path, name):
