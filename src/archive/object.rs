@@ -63,7 +63,11 @@ impl<'a> Builder<'a> {
         }
         // An encrypted block is bound to a name that contains its random label. The label 0 means that the block is not
         // encrypted, so `| 1` avoids it.
-        let label = self.archive.keys.as_ref().map_or(0, |_| rand::random::<u64>() | 1);
+        let label = if self.archive.keys.is_some() {
+            rand::random::<u64>() | 1
+        } else {
+            0
+        };
         let stored = match &self.archive.keys {
             Some(keys) => encrypt(&block_name(label), &raw, keys)?,
             None => zstd::bulk::compress(&raw, ZSTD_LEVEL)

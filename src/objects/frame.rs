@@ -112,12 +112,13 @@ pub fn seal_sized(
     }
     let header = Header {
         key: keys.map(Keys::id),
-        salt: keys.map_or(0, |_| salt),
+        salt: if keys.is_some() { salt } else { 0 },
         content_bytes: content.len() as u32,
     };
     let header = header.encode();
     let mut body = zstd::bulk::compress(content, ZSTD_LEVEL).map_err(|error| failed(&error.to_string()))?;
-    let name = &name_of(FRAMING_BYTES + body.len() + keys.map_or(0, |_| AES_256_GCM.tag_len()));
+    let tag_bytes = if keys.is_some() { AES_256_GCM.tag_len() } else { 0 };
+    let name = &name_of(FRAMING_BYTES + body.len() + tag_bytes);
     if let Some(keys) = keys {
         let key = keys.current().for_object(&header, name);
         key.and_then(|key| key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut body).ok())

@@ -126,7 +126,13 @@ impl BackupAgent {
             } else {
                 None
             };
-            let limit = || rescheduled.map_or(deadline, |_| deadline.min(Instant::now() + RESCHEDULE_CHECK_TIMEOUT));
+            let limit = || {
+                if rescheduled.is_some() {
+                    deadline.min(Instant::now() + RESCHEDULE_CHECK_TIMEOUT)
+                } else {
+                    deadline
+                }
+            };
             let access = match self.probe_members(&uri, limit()).await {
                 Err(_) if is_current => self.check_members_separately(&uri, limit()).await,
                 access => access?,

@@ -9,6 +9,8 @@
 //! row, whose time is allowed to be too early. One step handles at most [`DUE_PER_STEP_MAX`] items, and the deadline
 //! stays due if more remain.
 
+use alloc::string::String;
+
 use bristlecone_proto::record::PostponedTimeouts;
 use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType, WorkflowTaskFailedCause};
@@ -185,7 +187,11 @@ fn time_out(draft: &mut Draft<'_>, run_id: &str, whole_execution: bool) {
     } else {
         successor::after_failure(run, &timeout, now)
     };
-    let new_run_id = plan.as_ref().map_or_default(|_| draft.new_run_id());
+    let new_run_id = if plan.is_some() {
+        draft.new_run_id()
+    } else {
+        String::new()
+    };
     draft.fail_started_task(run_id, WorkflowTaskFailedCause::ForceCloseCommand);
     let attributes = WorkflowExecutionTimedOutEventAttributes {
         retry_state: retry_state.into(),

@@ -189,10 +189,10 @@ impl Context {
             return Ok(id);
         }
         self.meta.call(meta_call::Kind::UndeleteNamespace(id), deadline).await?;
-        Err(is_empty.map_or_else(
-            |rejection| reply::plain(code::UNAVAILABLE, rejection.message),
-            |_| in_use(),
-        ))
+        match is_empty {
+            Ok(_) => Err(in_use()),
+            Err(rejection) => Err(reply::plain(code::UNAVAILABLE, rejection.message)),
+        }
     }
 
     /// Returns whether a namespace has no run and no schedule.

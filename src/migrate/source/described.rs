@@ -156,6 +156,11 @@ fn activity(info: PendingActivityInfo) -> record::Activity {
     // Temporal clears the start time when an attempt ends, so it shows whether an attempt is running. The `state` field
     // does not show that once a cancellation is requested.
     let started_time = if_set(info.last_started_time);
+    let identity = if started_time.is_some() {
+        info.last_worker_identity.clone()
+    } else {
+        String::new()
+    };
     let options = info.activity_options.unwrap_or_default();
     let pause = info.pause_info.unwrap_or_default();
     let (paused_by, pause_reason, paused_by_rule) = match pause.paused_by {
@@ -174,7 +179,7 @@ fn activity(info: PendingActivityInfo) -> record::Activity {
         attempt: info.attempt.max(1),
         scheduled_time: if_set(info.scheduled_time),
         started_time,
-        identity: started_time.map_or_default(|_| info.last_worker_identity.clone()),
+        identity,
         last_heartbeat_time: if_set(info.last_heartbeat_time),
         heartbeat_details: info.heartbeat_details,
         last_failure: info.last_failure,

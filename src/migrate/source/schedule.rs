@@ -142,13 +142,13 @@ impl Source {
             let problem = format!("a cutover cannot save and restore notes of more than {NOTES_BYTES_MAX} bytes");
             return Err(Blocker::LongNotes.refusal(format_args!("schedule {id}"), problem));
         }
-        match description.info.as_ref().filter(|info| info.buffer_size > 0) {
-            Some(info) => self
-                .scheduler(id)
-                .await?
-                .map_or_else(|| refuse_if_buffered(id, info), |_| Ok(())),
-            None => Ok(()),
+        if let Some(info) = &description.info
+            && info.buffer_size > 0
+            && self.scheduler(id).await?.is_none()
+        {
+            return refuse_if_buffered(id, info);
         }
+        Ok(())
     }
 
     /// Checks, without a write, that no backfill is starting workflows that may overlap. A description omits backfills,
@@ -166,9 +166,10 @@ impl Source {
             .await?
             .and_then(|described| described.info)
             .filter(may_be_backfilling);
-        after
-            .filter(|after| after.action_count > before.action_count)
-            .map_or(Ok(()), |_| Err(running_backfill(id)))
+        if after.is_some_and(|after| after.action_count > before.action_count) {
+            return Err(running_backfill(id));
+        }
+        Ok(())
     }
 
     /// Adds the last result, the buffered actions and the backfills to a described schedule. The workflow behind it may

@@ -45,7 +45,7 @@ impl Draft<'_> {
     fn growth(&self, run_id: &str) -> i64 {
         let Some(run) = self.get(run_id) else { return 0 };
         let requests = run.signal_requests.changes().map(|(request_id, before, now)| {
-            let size = |row: Option<&_>| row.map_or(0, |_| bytes(request_id.len()));
+            let size = |row: Option<&_>| if row.is_some() { bytes(request_id.len()) } else { 0 };
             size(now) - size(before)
         });
         let fields = match self.before.any_run(run_id) {

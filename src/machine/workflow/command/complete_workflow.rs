@@ -1,5 +1,7 @@
 //! COMPLETE_WORKFLOW_EXECUTION: closes the run as completed, and starts the next run of a cron workflow.
 
+use alloc::string::String;
+
 use bristlecone_proto::over_limit;
 use bristlecone_proto::temporal::api::command::v1::{Command, CompleteWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
@@ -28,7 +30,11 @@ pub(super) fn apply(
         return Err(CommandFailure::fatal(Cause::BadScheduleActivityAttributes, message));
     }
     let plan = successor::after_success(draft.run(&ctx.run_id), draft.now());
-    let new_run_id = plan.as_ref().map_or_default(|_| draft.new_run_id());
+    let new_run_id = if plan.is_some() {
+        draft.new_run_id()
+    } else {
+        String::new()
+    };
     let completed = WorkflowExecutionCompletedEventAttributes {
         result: attributes.result.clone(),
         workflow_task_completed_event_id: ctx.completed_event_id,

@@ -1,5 +1,7 @@
 //! FAIL_WORKFLOW_EXECUTION: closes the run as failed, and starts a retry or the next cron run if there is one.
 
+use alloc::string::String;
+
 use bristlecone_proto::over_limit;
 use bristlecone_proto::temporal::api::command::v1::{Command, FailWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewInitiator, WorkflowTaskFailedCause as Cause};
@@ -34,7 +36,11 @@ pub(super) fn apply(
         return Err(CommandFailure::fatal(CAUSE, message));
     }
     let (plan, retry_state) = successor::after_failure(draft.run(&ctx.run_id), failure, draft.now());
-    let new_run_id = plan.as_ref().map_or_default(|_| draft.new_run_id());
+    let new_run_id = if plan.is_some() {
+        draft.new_run_id()
+    } else {
+        String::new()
+    };
     let failed = WorkflowExecutionFailedEventAttributes {
         failure: Some(failure.clone()),
         retry_state: retry_state.into(),
