@@ -12,6 +12,7 @@ tools=$target/tools
 temporal_cli=temporalio-cli=1.7.0
 # The compiler of the distributed binaries. Other builds accept any version from the rust-version in Cargo.toml on.
 release_rust=1.100.1
+oldest_python=$(<"$root/.python-version")
 # The Rust SDK's tests are a workspace of their own.
 # shellcheck disable=SC2034 # used by the scripts that source this file
 rust_sdk_manifest=$root/cluster-tests/sdk/rust/Cargo.toml
@@ -101,11 +102,11 @@ need_libclang() {
   local wheel=$tools/libclang
   if [ ! -d "$wheel/clang/native" ]; then
     say "libclang is missing: installing it into $wheel"
-    if has python3 && python3 -m pip --version >/dev/null 2>&1; then
-      python3 -m pip install --quiet --disable-pip-version-check --target "$wheel" libclang ||
+    if need_virtualenv "$tools/python" /dev/null; then
+      "$tools/python/bin/pip" install --quiet --disable-pip-version-check --target "$wheel" libclang ||
         die "libclang is missing, and pip could not install it"
     else
-      install_packages libclang-dev || die "libclang is missing: install it, or python3 with pip"
+      install_packages libclang-dev || die "libclang is missing: install it, or Python $oldest_python with venv"
       return 0
     fi
   fi
@@ -205,21 +206,28 @@ need_build_tools() {
   fi
 }
 
-# Fails, and says why, unless python3 is at least the version in .python-version.
-need_python3() {
-  local oldest
-  oldest=$(<"$root/.python-version")
-  python3 -c "import sys; sys.exit(sys.version_info < (${oldest/./, }))" 2>/dev/null && return
-  say "python3 is missing or too old: $oldest or newer is needed"
+# Succeeds if the given interpreter runs, and is new enough.
+is_supported_python() { "$1" -c "import sys; sys.exit(sys.version_info < (${oldest_python/./, }))" 2>/dev/null; }
+
+# Prints the name of an interpreter that is new enough. A system whose python3 is older may have one beside it.
+find_python() {
+  local python
+  for python in python3 "python$oldest_python"; do
+    is_supported_python "$python" && echo "$python" && return
+  done
+  say "Python $oldest_python or newer is needed, as python3 or python$oldest_python"
   return 1
 }
 
-# need_virtualenv DIR REQUIREMENTS: creates a virtualenv if there is none, and adds these requirements to it.
+# need_virtualenv DIR REQUIREMENTS: adds these requirements to a virtualenv. Creates the virtualenv if there is none,
+# and replaces one whose Python is too old or has been uninstalled.
 need_virtualenv() {
-  local venv=$1 requirements=$2 installed
+  local venv=$1 requirements=$2 python installed
+  if [ ! -x "$venv/bin/pip" ] || ! is_supported_python "$venv/bin/python"; then
+    { python=$(find_python) && "$python" -m venv --clear "$venv"; } || return
+  fi
   installed=$venv/installed-$(cksum <"$requirements" | cut -d ' ' -f 1)
   [ ! -e "$installed" ] || return 0
-  [ -x "$venv/bin/pip" ] || { need_python3 && python3 -m venv "$venv"; } || return
   "$venv/bin/pip" install --quiet --disable-pip-version-check --no-compile -r "$requirements" && touch "$installed"
 }
 

@@ -72,6 +72,7 @@ need_nextest() {
 need_haproxy() { need_program haproxy; }
 need_nginx() { need_program nginx nginx-light; }
 need_openssl() { need_program openssl; }
+need_python3() { is_supported_python python3; }
 need_spin() { need_program spin && need_program gcc; }
 need_strace() { need_program strace && strace -o /dev/null true; }
 need_prometheus() { need_program promtool prometheus && has prometheus; }

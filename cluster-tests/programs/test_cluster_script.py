@@ -1,10 +1,12 @@
 """`scripts/cluster`, as the README and docs/start/failover.md use it."""
 
 import json
+import os
 import re
 import shutil
 import signal
 import ssl
+import subprocess
 import sys
 import urllib.request
 
@@ -163,3 +165,40 @@ def test_failover_demo_finishes_after_the_workers_node_is_killed(cluster, tmp_pa
         assert "36" in client.output().splitlines()
     eventually(lambda: cluster("status"), "a healthy cluster")
     cluster.cli("visibility verify")
+
+
+def write_python(path, version):
+    """Writes an interpreter that claims to have this version."""
+    path.unlink(missing_ok=True)
+    claim = f'set -- -c "import sys; sys.version_info = {version}; $2"'
+    path.write_text(f'#!/bin/sh\n[ "$1" != -c ] || {claim}\nexec "{sys.executable}" "$@"\n')
+    path.chmod(0o755)
+
+
+def test_a_virtualenv_of_an_old_python_is_replaced_only_by_a_supported_one(tmp_path):
+    venv = tmp_path / "venv"
+    versioned_name = "python" + (ROOT / ".python-version").read_text().strip()
+    current, old = sys.version_info[:2], (3, 9)
+
+    def need_virtualenv():
+        command = ["bash", "-c", '. "$0" && need_virtualenv "$1" /dev/null', ROOT / "scripts" / "lib.sh", venv]
+        env = os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+        return subprocess.run(command, env=env, capture_output=True, text=True)
+
+    def version_of_virtualenv():
+        command = [venv / "bin" / "python", "-c", "import sys; print(sys.version_info[:2])"]
+        return subprocess.check_output(command, text=True).strip()
+
+    write_python(tmp_path / "python3", current)
+    write_python(tmp_path / versioned_name, old)
+    assert need_virtualenv().returncode == 0
+
+    write_python(venv / "bin" / "python", old)
+    write_python(tmp_path / "python3", old)
+    refused = need_virtualenv()
+    assert refused.returncode != 0 and "or newer is needed" in refused.stderr
+    assert version_of_virtualenv() == str(old)
+
+    write_python(tmp_path / versioned_name, current)
+    assert need_virtualenv().returncode == 0
+    assert version_of_virtualenv() == str(current)
