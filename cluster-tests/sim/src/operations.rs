@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use bristlecone_runtime::timings::{ABSENCE_MAX, REPORTED_WITHIN};
+use bristlecone_runtime::timings::ABSENCE_MAX;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -180,9 +180,6 @@ async fn check_fault(world: &Arc<World>, fault: LastingFault, victim: &Arc<SimNo
     applied.shutdown().await;
     nemesis::heal(world);
     symptom.must_end(world).await?;
-    // A dial that began during the fault may still time out, and use a relay. The report of that relay must not be
-    // taken for the next fault's.
-    sleep(REPORTED_WITHIN).await;
     health::wait_until_healthy(world).await
 }
 
