@@ -143,9 +143,6 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        if planted!(VoteNotKept) {
-            return Ok(());
-        }
         self.shared.note_vote(vote.leader_id);
         let (done, saved) = oneshot::channel();
         let bytes = Bytes::from(types::vote_to(vote).encode_to_vec());
@@ -154,6 +151,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             bytes,
             Box::new(move |result| drop(done.send(result))),
         );
+        if planted!(VoteNotKept) {
+            return Ok(());
+        }
         match saved.await {
             Ok(result) => result.map_err(io_error),
             Err(_) => Err(io_error(LogError::Closed)),

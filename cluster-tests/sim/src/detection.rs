@@ -22,6 +22,7 @@ pub fn expected_violations(bug: Bug) -> &'static [&'static str] {
         ],
         // These allow two leaders in one term. An assertion in openraft may catch that first.
         Bug::VoteNotKept | Bug::TermResumed => &[
+            "elections",
             "durability",
             "consistency",
             "exactly-once",

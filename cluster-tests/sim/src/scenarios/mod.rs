@@ -18,6 +18,7 @@ mod concurrency;
 mod deferred_follower;
 mod deployments;
 mod early_offers;
+mod elections;
 mod erasure;
 mod export;
 mod fifty_nodes;
@@ -190,6 +191,8 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("repair-diverged-leader", Some(Bug::RepairKeepsDivergedRows)),
     ("repair-two-nodes", None),
     ("repair-beside-diverged-replica", None),
+    ("vote-across-power-failure", Some(Bug::VoteNotKept)),
+    ("term-of-restarted-leader", Some(Bug::TermResumed)),
     ("log-loses-its-tail", Some(Bug::LostTailAccepted)),
     ("replace-all-nodes", None),
     ("guarded-removal", None),
@@ -430,6 +433,12 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "repair-diverged-leader" => repair::diverged_leader(&mut repair::cluster(seed, 1).await?).await,
             "repair-beside-diverged-replica" => repair::beside_diverged_replica(&repair::cluster(seed, 1).await?).await,
             "repair-two-nodes" => repair::two_nodes(&repair::cluster(seed, 2).await?).await,
+            "vote-across-power-failure" => {
+                elections::vote_survives_power_failure(&TestCluster::new(seed, 1).await?).await
+            }
+            "term-of-restarted-leader" => {
+                elections::restarted_leader_needs_new_term(&TestCluster::new(seed, 1).await?).await
+            }
             "log-loses-its-tail" => lost_tail::is_refused(repair::cluster(seed, 1).await?).await,
             "replace-all-nodes" => moves::replace_all(seed).await,
             "guarded-removal" => moves::guarded_removal(seed).await,
