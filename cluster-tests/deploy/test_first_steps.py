@@ -68,6 +68,20 @@ def test_quick_start(shell):
     assert rows(output) == rows(shown + "Hello, Python!\n")
 
 
+def test_a_node_of_the_quick_start_does_not_restart_without_its_secrets(shell):
+    restarts = """
+kill -9 $!; wait
+timeout 60 bristlecone start 2>&1 || echo "exit code $?"
+touch empty.toml; bristlecone config validate empty.toml 2>&1 || true
+bristlecone start --insecure >trial/n1.log 2>&1 &
+until bristlecone auth whoami 2>/dev/null; do kill -0 $!; sleep 0.2; done
+"""
+    output = shell(commands(QUICK_START, "1. Get the binary", "2. Start a node") + restarts)
+    refusals = re.findall(r"last started with TLS and authorization, .* --secrets-dir \S+/trial/secrets\.", output)
+    assert len(refusals) == 2 and "exit code 1" in output, output
+    assert "this node does not check credentials" in output
+
+
 def test_quick_start_on_three_machines(shell):
     unpack = commands(QUICK_START, "1. Get the binary")
     create, join = documented_commands(QUICK_START, "On three machines")

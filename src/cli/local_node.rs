@@ -3,8 +3,10 @@
 //! # Contract
 //! `bristlecone start` describes its node in the file `local.toml` of the data directory. The file has paths, and no
 //! secrets. A command reads it from `BRISTLECONE_DATA_DIR`, or else from the data directory of the image and the
-//! package, and uses it only for what the command's own flags leave open.
+//! package, and uses it only for what the command's own flags leave open. The next start reads it too, so that
+//! a forgotten flag cannot turn off TLS or authorization.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::read_to_string;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -24,6 +26,10 @@ use crate::cert::secrets_dir::CA_FILE;
 use crate::cert::write::replace_generated;
 
 const FILE: &str = "local.toml";
+/// The settings that turn on TLS for clients.
+const TLS_SETTINGS: &[&str] = &["secrets-dir", "tls-dir", "tls-cert", "tls-key"];
+/// The settings that turn on authorization.
+const AUTHORIZATION_SETTINGS: &[&str] = &["secrets-dir", "admin-key-file", "auth-config"];
 
 /// The contents of `local.toml`. All paths are absolute.
 #[derive(Debug, Serialize, Deserialize)]
@@ -153,6 +159,12 @@ impl LocalNode {
         self.settings.get(key)?.as_str()
     }
 
+    /// Returns those of the settings `keys` that the node was given, each as a flag with its value.
+    fn flags(&self, keys: &[&str]) -> Vec<String> {
+        let flag = |key: &&str| self.setting(key).map(|value| format!("--{key} {value}"));
+        keys.iter().filter_map(flag).collect()
+    }
+
     /// Returns the text of the node's admin key file, if it has one.
     ///
     /// # Errors
@@ -187,6 +199,45 @@ impl LocalNode {
     }
 }
 
+/// Checks that `config` keeps the TLS and the authorization of the node's previous start, unless it has `--insecure`.
+///
+/// A node may listen on loopback without either. It would then rejoin its secured cluster, and let every user of the
+/// machine create an admin key that all nodes accept.
+///
+/// # Errors
+/// A protection would be turned off. The message names the settings that the previous start had.
+pub(crate) fn check_protections_kept(config: &NodeConfig) -> anyhow::Result<()> {
+    if config.insecure {
+        return Ok(());
+    }
+    // There is no description before the first start.
+    let Some(Ok(previous)) = config.data_dir.as_deref().map(LocalNode::load) else {
+        return Ok(());
+    };
+
+    let protections = [
+        ("TLS", config.tls.is_some(), TLS_SETTINGS),
+        ("authorization", config.auth.is_enabled(), AUTHORIZATION_SETTINGS),
+    ];
+    let mut lost = Vec::new();
+    let mut previous_flags = BTreeSet::new();
+    for (name, is_on, keys) in protections {
+        let flags = previous.flags(keys);
+        if !is_on && !flags.is_empty() {
+            lost.push(name);
+            previous_flags.extend(flags);
+        }
+    }
+    ensure!(
+        lost.is_empty(),
+        "this node last started with {}, which these settings would turn off. Start it with its previous settings, \
+         including {}. If the change is intended, pass --insecure once",
+        lost.join(" and "),
+        Vec::from_iter(previous_flags).join(" ")
+    );
+    Ok(())
+}
+
 /// Returns the names by which clients may call a node, apart from those of the loopback addresses.
 pub(crate) fn hosts(settings: &Settings, config: &NodeConfig) -> Vec<String> {
     let mut hosts = settings.secrets_plan().map_or_else(Vec::new, |plan| plan.hosts);
@@ -218,6 +269,53 @@ mod tests {
             let key = flag.get_long().unwrap();
             let value = flag.get_value_names().unwrap()[0].as_str();
             assert_eq!(is_path(key), ["FILE", "DIR"].contains(&value), "{key}");
+        }
+    }
+
+    #[test]
+    fn a_restart_loses_tls_or_authorization_only_with_insecure() {
+        let dir = tempfile::tempdir().unwrap();
+        let parse = |text: &str| -> (Settings, NodeConfig) {
+            let settings: Settings = toml::from_str(&format!("data-dir = '{}'\n{text}", dir.path().display())).unwrap();
+            (settings.clone(), settings.into_config().unwrap())
+        };
+        let tls = "tls-cert = '/c'\ntls-key = '/k'";
+        let cases = [
+            ("", "", None),
+            ("", "secrets-dir = '/s'", None),
+            ("secrets-dir = '/s'", "insecure = true", None),
+            ("secrets-dir = '/s'", "tls-dir = '/t'\nauth-config = '/a'", None),
+            (
+                "secrets-dir = '/s'",
+                "",
+                Some(("TLS and authorization", "--secrets-dir /s")),
+            ),
+            ("secrets-dir = '/s'", tls, Some(("authorization", "--secrets-dir /s"))),
+            (
+                "secrets-dir = '/s'",
+                "admin-key-file = '/a'",
+                Some(("TLS", "--secrets-dir /s")),
+            ),
+            (tls, "", Some(("TLS", "--tls-cert /c --tls-key /k"))),
+            (
+                "admin-key-file = '/a'",
+                "",
+                Some(("authorization", "--admin-key-file /a")),
+            ),
+            ("auth-config = '/a'", "", Some(("authorization", "--auth-config /a"))),
+        ];
+        for (before, after, refusal) in cases {
+            let (settings, config) = parse(before);
+            LocalNode::new(&settings, &config).unwrap().save(dir.path()).unwrap();
+
+            let checked = check_protections_kept(&parse(after).1);
+            let Some((lost, flags)) = refusal else {
+                checked.unwrap();
+                continue;
+            };
+            let message = checked.expect_err(before).to_string();
+            assert!(message.contains(&format!("started with {lost}, which")), "{message}");
+            assert!(message.contains(&format!("including {flags}. ")), "{message}");
         }
     }
 

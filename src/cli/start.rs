@@ -58,7 +58,7 @@ pub(super) fn validate(settings: Settings) -> anyhow::Result<()> {
     logging::filter(settings.log_level())?;
     let settings = settings.with_container_defaults()?;
     let secrets = settings.secrets_plan();
-    settings.into_config()?;
+    local_node::check_protections_kept(&settings.into_config()?)?;
     secrets.as_ref().map_or(Ok(()), secrets_dir::check)
 }
 
@@ -67,6 +67,7 @@ fn write_local_files(settings: &Settings, config: &NodeConfig) -> anyhow::Result
     let data_dir = config.data_dir.as_deref().context("--data-dir is required")?;
     // Change nothing in a directory that another process uses, or that this version cannot use.
     let _lock = Env::lock(config)?;
+    local_node::check_protections_kept(config)?;
     if let Some(plan) = settings.secrets_plan() {
         // Every member of the inviting cluster has a keyring. A package that was started too early has none.
         let is_member = data_dir.join("identity").exists();

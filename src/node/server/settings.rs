@@ -384,8 +384,8 @@ pub struct Settings {
         require_equals = true
     )]
     metrics_insecure: Option<bool>,
-    /// Allow listening on non-loopback addresses without TLS, authorization or node TLS. Any of these that you have
-    /// configured stays on [default: false].
+    /// Allow listening on non-loopback addresses without TLS, authorization or node TLS, and restarting without the TLS
+    /// or authorization of the previous start. Any of these that you have configured stays on [default: false].
     #[arg(
         long,
         env = "BRISTLECONE_INSECURE",
