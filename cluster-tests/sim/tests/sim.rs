@@ -118,12 +118,16 @@ fn scenarios_pass() {
 /// Tests the scenarios and not the server.
 #[tier(long, background, slow, no_rotation)]
 fn scenarios_detect_their_planted_bugs() {
+    let mut missed = Vec::new();
     for &(name, bug) in scenarios::ALL {
         let Some(bug) = bug else { continue };
         let output = run_scenario(name, &["--plant", &bug.name()]);
         let errors = String::from_utf8_lossy(&output.stderr);
-        assert!(errors.contains("violated"), "{name} does not detect {bug:?}: {errors}");
+        if !errors.contains("violated") {
+            missed.push(format!("{name} does not detect {bug:?}: {errors}"));
+        }
     }
+    assert!(missed.is_empty(), "{missed:#?}");
 }
 
 #[tier(long, background, slow, no_rotation)]

@@ -104,6 +104,10 @@ pub(super) async fn with_stale_leader(seed: u64) -> anyhow::Result<()> {
         !(has_moved && is_acknowledged),
         "violated: export: a start was acknowledged after the export"
     );
+    ensure!(
+        phase_of(&internals(&stale)?.meta.view()) == Phase::Unspecified,
+        "the stale node has caught up, so the scenario has tested nothing"
+    );
     Ok(())
 }
 
@@ -207,6 +211,8 @@ async fn form(seed: u64, shards: u32) -> anyhow::Result<(TestCluster, Target)> {
         shards,
         mixed: false,
         small_caches: false,
+        // Otherwise a node whose metadata is frozen would catch up through a snapshot.
+        keep_log_kib: 512,
         ..Options::draw(seed)
     };
     let cluster = TestCluster::unstarted(options)?;

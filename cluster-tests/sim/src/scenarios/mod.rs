@@ -194,7 +194,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("vote-across-power-failure", Some(Bug::VoteNotKept)),
     ("term-of-restarted-leader", Some(Bug::TermResumed)),
     ("log-loses-its-tail", Some(Bug::LostTailAccepted)),
-    ("replace-all-nodes", None),
+    ("replace-all-nodes", Some(Bug::OutgoingLeadersAlternate)),
     ("guarded-removal", None),
     ("refused-for-space", None),
     ("leave-with-stale-voter", None),
@@ -786,7 +786,8 @@ fn internals(node: &SimNode) -> anyhow::Result<Internals> {
     Ok(node.up().context("the node is down")?.internals)
 }
 
-/// Keeps a node's metadata as it is, although all of its links work.
+/// Keeps a node's metadata as it is, although all of its links work. It still accepts a snapshot, so this lasts only
+/// while the leader keeps its log.
 fn freeze_metadata(node: &SimNode) -> anyhow::Result<()> {
     internals(node)?
         .groups
