@@ -9,7 +9,6 @@ import json
 import os
 import shutil
 import socket
-import struct
 import subprocess
 import sys
 import tempfile
@@ -45,6 +44,7 @@ from application import (
     workers,
 )
 from harness import ROOT, eventually, node_ports, until
+from harness.preload import move_clock, skewed_clock
 from sets import CALLBACK_PORT, DIRECTORY, HOME_URI, ITEMS, LARGE_ITEM, LARGE_SIGNALS, ROUNDS, Site
 
 # `cluster repair-clock` refuses a clock that shows an earlier year.
@@ -82,22 +82,9 @@ def main(release):
 def run_in_the_past(release):
     """Runs this program again with an earlier clock, in namespaces of its own. Returns its exit code."""
     with tempfile.TemporaryDirectory() as scratch:
-        library = Path(scratch, "skew.so")
-        source = ROOT / "cluster-tests/src/preload/skew.c"
-        subprocess.run(["cc", "-std=gnu23", "-shared", "-fPIC", "-o", library, source], check=True)
-        offset = Path(scratch, "offset")
-        offset.write_bytes(bytes(8))
-        move_clock(offset, DATE - datetime.now(UTC))
+        clock = skewed_clock(Path(scratch), DATE - datetime.now(UTC))
         command = ["unshare", "--map-root-user", "--uts", "--net", sys.executable, __file__, release]
-        return subprocess.run(command, env=os.environ | {"LD_PRELOAD": library, "SKEW_FILE": offset}).returncode
-
-
-def move_clock(offset_file, distance):
-    # The processes have mapped the file, so it must not be truncated.
-    with open(offset_file, "r+b") as file:
-        (nanos,) = struct.unpack("q", file.read())
-        file.seek(0)
-        file.write(struct.pack("q", nanos + int(distance.total_seconds()) * 10**9))
+        return subprocess.run(command, env=os.environ | clock).returncode
 
 
 async def freeze(variant, output):
@@ -167,12 +154,12 @@ async def age_the_log(site):
 
 
 def repair_a_clock_that_was_ahead(site):
-    move_clock(os.environ["SKEW_FILE"], 2 * HOUR)
+    move_clock(os.environ, 2 * HOUR)
     site.start_all()
     site.rpc("StartWorkflowExecution", **start_request("ahead", LATER))
     site.rpc("TerminateWorkflowExecution", namespace="default", workflowExecution={"workflowId": "ahead"})
     site.stop(1)
-    move_clock(os.environ["SKEW_FILE"], -2 * HOUR)
+    move_clock(os.environ, -2 * HOUR)
     site.start_all()
     eventually(lambda: site.cli("cluster", "repair-clock", "--yes"), "the repair")
     site.wait_until_healthy()

@@ -4,18 +4,17 @@ import base64
 import json
 import signal
 import socket
-import struct
 import subprocess
 import tarfile
+from datetime import timedelta
 
 import pytest
 
 from conftest import NODES
-from harness import PROGRAM, ROOT, Cluster, eventually, free_port, inherited_variables, start_dev_server
+from harness import PROGRAM, Cluster, eventually, free_port, inherited_variables, start_dev_server
+from harness.preload import preload, skewed_clock
 
-PRELOADS = ROOT / "cluster-tests" / "src" / "preload"
 CANARY = "canary"
-DAY = 86_400
 DYNAMIC_CONFIG = f"""
 limit.blobSize.warn: [{{value: 10}}]
 component.nexusoperations.callback.endpoint.template: [{{value: "https://host/{CANARY}?key={CANARY}"}}]
@@ -99,23 +98,6 @@ def snapshot(directory):
     return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in paths}
 
 
-def preload(name, directory, **variables):
-    """Returns the environment in which a process uses a library of `cluster-tests/src/preload`."""
-    library = directory / f"{name}.so"
-    if not library.exists():
-        subprocess.run(["cc", "-std=gnu23", "-shared", "-fPIC", "-o", library, PRELOADS / f"{name}.c"], check=True)
-    return {"LD_PRELOAD": str(library)} | {variable: str(value) for variable, value in variables.items()}
-
-
-def skewed(directory, seconds):
-    """Returns the environment of a skewed clock. A later call also moves the clocks of running processes."""
-    path = directory / "skew"
-    path.touch()
-    with path.open("r+b") as file:
-        file.write(struct.pack("q", seconds * 10**9))
-    return preload("skew", directory, SKEW_FILE=path)
-
-
 class Examined(Cluster):
     """Three secured nodes with secrets in their settings. Node 3 has a setting of its own, and few file descriptors."""
 
@@ -141,7 +123,7 @@ class Examined(Cluster):
         return limited(super().command(n), n == 3 and 1024)
 
     def environment(self, n):
-        return ENVIRONMENT | (skewed(self.directory, 0) if n == 3 else {})
+        return ENVIRONMENT | (skewed_clock(self.directory, timedelta(0)) if n == 3 else {})
 
     def serves(self):
         return report_until(lambda report: report.code == 0, *self.admin)
@@ -192,7 +174,7 @@ async def test_finds_the_faults_of_a_cluster_and_keeps_its_secrets(examined, tmp
         skewed_clocks = [check["measured"] for check in report.checks if check["name"] == "clock-skew"]
         return len(skewed_clocks) == 1 and "(n3)" in skewed_clocks[0] and "ahead of" in skewed_clocks[0]
 
-    skewed(examined.directory, 5)
+    skewed_clock(examined.directory, timedelta(seconds=5))
     assert report_until(blames_only_node_3, *examined.admin).code in (2, 4)
 
     examined.kill(2)
@@ -246,7 +228,7 @@ def check_stopped_node(examined, data):
     before = snapshot(data)
     check(lambda report: report.code == 0 and report.has("data-directory", "ok", "at feature level"))
     for days, status, text in [(-30, "failed", "not valid"), (350, "warning", "in"), (999, "failed", "expired")]:
-        clock = skewed(examined.directory, days * DAY)
+        clock = skewed_clock(examined.directory, timedelta(days=days))
         check(lambda report, status=status, text=text: report.has("api-certificate", status, text), environment=clock)
     assert snapshot(data) == before
     (data / "identity").write_bytes((data / "identity").read_bytes()[:-1])
