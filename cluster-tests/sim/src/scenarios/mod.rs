@@ -21,6 +21,7 @@ mod early_offers;
 mod elections;
 mod erasure;
 mod export;
+mod failed_sync;
 mod fifty_nodes;
 mod floods;
 mod following;
@@ -193,6 +194,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("repair-beside-diverged-replica", None),
     ("vote-across-power-failure", Some(Bug::VoteNotKept)),
     ("term-of-restarted-leader", Some(Bug::TermResumed)),
+    ("failed-sync", Some(Bug::SyncErrorIgnored)),
     ("log-loses-its-tail", Some(Bug::LostTailAccepted)),
     ("replace-all-nodes", Some(Bug::OutgoingLeadersAlternate)),
     ("guarded-removal", None),
@@ -439,6 +441,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "term-of-restarted-leader" => {
                 elections::restarted_leader_needs_new_term(&TestCluster::new(seed, 1).await?).await
             }
+            "failed-sync" => failed_sync::loses_no_acknowledged_write(seed).await,
             "log-loses-its-tail" => lost_tail::is_refused(repair::cluster(seed, 1).await?).await,
             "replace-all-nodes" => moves::replace_all(seed).await,
             "guarded-removal" => moves::guarded_removal(seed).await,
