@@ -36,7 +36,9 @@ fn a_port_beyond_loopback_needs_protection_or_insecure() {
                 .filter(|index| is_given(*index))
                 .map(|index| protections[index].0)
                 .collect();
-            let start = format!("start --data-dir data --bootstrap {remote} {REMOTE}:1 {local} 127.0.0.1:0");
+            // A directory remembers the protections of its previous start.
+            let data = format!("data{remote}-{set}");
+            let start = format!("start --data-dir {data} --bootstrap {remote} {REMOTE}:1 {local} 127.0.0.1:0");
             let start = format!("{start} {}", flags.join(" "));
             let is_missing = |index: usize| !is_given(index) && protections[index].2 == remote;
             let is_unprotected = (0..3).any(is_missing);
