@@ -285,8 +285,8 @@ fn check_values(flags: &Settings, mut file: Table, lines: &BTreeMap<String, usiz
 fn first_error(flags: &Settings, file: &Table) -> Option<String> {
     let check = || {
         let mut file = file.clone();
-        // The data directory is often passed as a per-node flag. Nothing is written to this placeholder.
-        file.entry("data-dir").or_insert_with(|| ".".into());
+        // The data directory is often passed as a per-node flag. This placeholder has no node's files.
+        file.entry("data-dir").or_insert_with(|| "/nonexistent".into());
         super::start::validate(flags.clone().or(file.try_into()?))
     };
     check().err().map(|error| format!("{error:#}"))

@@ -7,8 +7,8 @@
 //! a forgotten flag cannot turn off TLS or authorization.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::read_to_string;
+use std::fs::{self, File};
+use std::io::{ErrorKind, read_to_string};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{self, Path, PathBuf};
@@ -159,12 +159,6 @@ impl LocalNode {
         self.settings.get(key)?.as_str()
     }
 
-    /// Returns those of the settings `keys` that the node was given, each as a flag with its value.
-    fn flags(&self, keys: &[&str]) -> Vec<String> {
-        let flag = |key: &&str| self.setting(key).map(|value| format!("--{key} {value}"));
-        keys.iter().filter_map(flag).collect()
-    }
-
     /// Returns the text of the node's admin key file, if it has one.
     ///
     /// # Errors
@@ -205,15 +199,25 @@ impl LocalNode {
 /// machine create an admin key that all nodes accept.
 ///
 /// # Errors
-/// A protection would be turned off. The message names the settings that the previous start had.
+/// A protection would be turned off, and the message names the settings that the previous start had. Or one is off, and
+/// those settings cannot be read.
 pub(crate) fn check_protections_kept(config: &NodeConfig) -> anyhow::Result<()> {
-    if config.insecure {
+    let is_protected = config.tls.is_some() && config.auth.is_enabled();
+    if config.insecure || is_protected {
         return Ok(());
     }
-    // There is no description before the first start.
-    let Some(Ok(previous)) = config.data_dir.as_deref().map(LocalNode::load) else {
+    let Some(data_dir) = &config.data_dir else {
         return Ok(());
     };
+    let path = data_dir.join(FILE);
+    let previous = PreviousStart::read(&path).with_context(|| {
+        format!(
+            "cannot read {}, which says whether this node last started with TLS and authorization. Run this command \
+             as the node's user. If the file is corrupt or not the node's own, check that these settings are complete, \
+             and move it away",
+            path.display()
+        )
+    })?;
 
     let protections = [
         ("TLS", config.tls.is_some(), TLS_SETTINGS),
@@ -236,6 +240,32 @@ pub(crate) fn check_protections_kept(config: &NodeConfig) -> anyhow::Result<()> 
         Vec::from_iter(previous_flags).join(" ")
     );
     Ok(())
+}
+
+/// The part of `local.toml` that the next start reads. It ignores the rest, which another version may have written.
+#[derive(Default, Deserialize)]
+struct PreviousStart {
+    settings: Table,
+}
+
+impl PreviousStart {
+    /// Reads the file. Before the first start there is none, which counts as a start without settings.
+    fn read(path: &Path) -> anyhow::Result<Self> {
+        match fs::read_to_string(path) {
+            Ok(text) => Ok(toml::from_str(&text)?),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns those of the settings `keys` that the node was given, each as a flag with its value.
+    fn flags(&self, keys: &[&str]) -> Vec<String> {
+        let flag = |key: &&str| {
+            let value = self.settings.get(*key)?.as_str()?;
+            Some(format!("--{key} {value}"))
+        };
+        keys.iter().filter_map(flag).collect()
+    }
 }
 
 /// Returns the names by which clients may call a node, apart from those of the loopback addresses.
@@ -263,6 +293,11 @@ mod tests {
 
     use super::*;
 
+    fn parse(data_dir: &Path, text: &str) -> (Settings, NodeConfig) {
+        let settings: Settings = toml::from_str(&format!("data-dir = '{}'\n{text}", data_dir.display())).unwrap();
+        (settings.clone(), settings.into_config().unwrap())
+    }
+
     #[test]
     fn the_paths_are_the_flags_that_take_a_file_or_a_directory() {
         for flag in Settings::augment_args(clap::Command::new("start")).get_arguments() {
@@ -275,10 +310,6 @@ mod tests {
     #[test]
     fn a_restart_loses_tls_or_authorization_only_with_insecure() {
         let dir = tempfile::tempdir().unwrap();
-        let parse = |text: &str| -> (Settings, NodeConfig) {
-            let settings: Settings = toml::from_str(&format!("data-dir = '{}'\n{text}", dir.path().display())).unwrap();
-            (settings.clone(), settings.into_config().unwrap())
-        };
         let tls = "tls-cert = '/c'\ntls-key = '/k'";
         let cases = [
             ("", "", None),
@@ -305,10 +336,10 @@ mod tests {
             ("auth-config = '/a'", "", Some(("authorization", "--auth-config /a"))),
         ];
         for (before, after, refusal) in cases {
-            let (settings, config) = parse(before);
+            let (settings, config) = parse(dir.path(), before);
             LocalNode::new(&settings, &config).unwrap().save(dir.path()).unwrap();
 
-            let checked = check_protections_kept(&parse(after).1);
+            let checked = check_protections_kept(&parse(dir.path(), after).1);
             let Some((lost, flags)) = refusal else {
                 checked.unwrap();
                 continue;
@@ -317,6 +348,38 @@ mod tests {
             assert!(message.contains(&format!("started with {lost}, which")), "{message}");
             assert!(message.contains(&format!("including {flags}. ")), "{message}");
         }
+    }
+
+    #[test]
+    fn an_unreadable_file_refuses_a_start_that_could_lose_a_protection() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE);
+        let check = |text| check_protections_kept(&parse(dir.path(), text).1);
+        let assert_refuses_unprotected = || {
+            for text in ["", "admin-key-file = '/a'", "tls-cert = '/c'\ntls-key = '/k'"] {
+                let message = check(text).expect_err(text).to_string();
+                assert!(
+                    message.starts_with(&format!("cannot read {}", path.display())),
+                    "{message}"
+                );
+            }
+            check("secrets-dir = '/s'").unwrap();
+            check("insecure = true").unwrap();
+        };
+        check("").unwrap();
+
+        for contents in [&b""[..], b"\xff\0", b"[settings]\nsecrets-dir = '/"] {
+            fs::write(&path, contents).unwrap();
+            assert_refuses_unprotected();
+        }
+
+        fs::write(&path, "field-of-a-later-version = 1\n[settings]").unwrap();
+        check("").unwrap();
+
+        // Root can read a file with any mode, but nobody can read a directory as a file.
+        fs::remove_file(&path).unwrap();
+        fs::create_dir(&path).unwrap();
+        assert_refuses_unprotected();
     }
 
     #[test]
@@ -330,12 +393,12 @@ mod tests {
 
         node.save(dir.path()).unwrap();
         node.save(dir.path()).unwrap();
-        assert!(!std::fs::read_to_string(&path).unwrap().contains(&secret));
+        assert!(!fs::read_to_string(&path).unwrap().contains(&secret));
         let loaded = LocalNode::load(dir.path()).unwrap();
         assert!(loaded.is_at("localhost:7233") && !loaded.is_at("localhost:7333") && !loaded.is_at("far:7233"));
 
-        std::fs::write(&path, "mine").unwrap();
+        fs::write(&path, "mine").unwrap();
         assert!(node.save(dir.path()).is_err());
-        assert_eq!(std::fs::read_to_string(&path).unwrap(), "mine");
+        assert_eq!(fs::read_to_string(&path).unwrap(), "mine");
     }
 }

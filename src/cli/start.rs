@@ -90,8 +90,12 @@ fn write_local_files(settings: &Settings, config: &NodeConfig) -> anyhow::Result
             secrets_dir::keep_renewing(plan.dir, certificate, hosts)?;
         }
     }
+    // A node must be able to start on a full disk. The previous file then stays.
     if let Err(error) = LocalNode::new(settings, config).and_then(|node| node.save(data_dir)) {
-        tracing::warn!("commands on this machine will need flags to find this node: {error:#}");
+        tracing::warn!(
+            "cannot record this start's settings, so commands on this machine may need flags to find this node, and \
+             the next start cannot check that it keeps them: {error:#}"
+        );
     }
     Ok(())
 }
