@@ -9,8 +9,6 @@
 //! row, whose time is allowed to be too early. One step handles at most [`DUE_PER_STEP_MAX`] items, and the deadline
 //! stays due if more remain.
 
-use alloc::string::String;
-
 use bristlecone_proto::record::PostponedTimeouts;
 use bristlecone_proto::reply;
 use bristlecone_proto::temporal::api::enums::v1::{RetryState, TimeoutType, WorkflowTaskFailedCause};
@@ -185,22 +183,17 @@ fn time_out(draft: &mut Draft<'_>, run_id: &str, whole_execution: bool) {
     let (plan, retry_state) = if expired {
         (None, RetryState::Timeout)
     } else {
-        successor::after_failure(run, &timeout, now)
-    };
-    let new_run_id = if plan.is_some() {
-        draft.new_run_id()
-    } else {
-        String::new()
+        successor::after_failure(draft, run_id, &timeout)
     };
     draft.fail_started_task(run_id, WorkflowTaskFailedCause::ForceCloseCommand);
     let attributes = WorkflowExecutionTimedOutEventAttributes {
         retry_state: retry_state.into(),
-        new_execution_run_id: new_run_id.clone(),
+        new_execution_run_id: successor::new_execution_run_id(plan.as_ref()),
     };
     let event = event::new(now, Attributes::WorkflowExecutionTimedOutEventAttributes(attributes));
     close::close(draft, run_id, event);
     if let Some(plan) = plan {
         let last_result = draft.run(run_id).started.last_completion_result.clone();
-        successor::start_again(draft, run_id, new_run_id, &plan, last_result, Some(timeout));
+        successor::start_again(draft, run_id, plan, last_result, Some(timeout));
     }
 }

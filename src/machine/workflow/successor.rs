@@ -32,12 +32,15 @@ use crate::workflow::{retry, time_skipping};
 pub(crate) struct Plan {
     pub initiator: ContinueAsNewInitiator,
     /// Nanoseconds until the first workflow task of the new run.
-    pub backoff: i64,
+    backoff: i64,
+    run_id: String,
 }
 
 /// Plans the successor of a run that failed or timed out: a retry if allowed, otherwise the next cron run, if any. Also
 /// returns the retry state for the close event.
-pub(crate) fn after_failure(run: &Run, failure: &Failure, now: UnixNanos) -> (Option<Plan>, RetryState) {
+pub(crate) fn after_failure(draft: &mut Draft<'_>, run_id: &str, failure: &Failure) -> (Option<Plan>, RetryState) {
+    let now = draft.now();
+    let run = draft.run(run_id);
     let retried = match &run.started.retry_policy {
         None => Err(RetryState::RetryPolicyNotSet),
         Some(policy) => {
@@ -46,23 +49,25 @@ pub(crate) fn after_failure(run: &Run, failure: &Failure, now: UnixNanos) -> (Op
         }
     };
     match retried {
-        Ok(backoff) => (
-            Some(Plan {
+        Ok(backoff) => {
+            let plan = Plan {
                 initiator: ContinueAsNewInitiator::Retry,
                 backoff,
-            }),
-            RetryState::InProgress,
-        ),
-        Err(state) => (after_success(run, now), state),
+                run_id: draft.new_run_id(),
+            };
+            (Some(plan), RetryState::InProgress)
+        }
+        Err(state) => (after_success(draft, run_id), state),
     }
 }
 
 /// Plans the next cron run, if the run has a cron schedule.
-pub(crate) fn after_success(run: &Run, now: UnixNanos) -> Option<Plan> {
+pub(crate) fn after_success(draft: &mut Draft<'_>, run_id: &str) -> Option<Plan> {
+    let run = draft.run(run_id);
     let cron = &run.started.cron_schedule;
     let scheduled = execution_time(run);
     let lead = run.head.clock_lead;
-    let now = now.saturating_sub(lead);
+    let now = draft.now().saturating_sub(lead);
     let mut backoff = cron::backoff(cron, scheduled.saturating_sub(lead), now)?;
     // A run with a lead has run before its cron time has really come. Do not run for that time again. Backoffs are
     // rounded up to whole seconds, so both times are less than a second after the cron time.
@@ -72,15 +77,23 @@ pub(crate) fn after_success(run: &Run, now: UnixNanos) -> Option<Plan> {
     Some(Plan {
         initiator: ContinueAsNewInitiator::CronSchedule,
         backoff,
+        run_id: draft.new_run_id(),
     })
+}
+
+/// Returns the `new_execution_run_id` of a close event, which is empty if no run follows.
+pub(crate) fn new_execution_run_id(plan: Option<&Plan>) -> String {
+    match plan {
+        Some(plan) => plan.run_id.clone(),
+        None => String::new(),
+    }
 }
 
 /// Starts the retry or cron run described by `plan`.
 pub(crate) fn start_again(
     draft: &mut Draft<'_>,
     closed_run_id: &str,
-    new_run_id: String,
-    plan: &Plan,
+    plan: Plan,
     last_completion_result: Option<Payloads>,
     failure: Option<Failure>,
 ) {
@@ -107,7 +120,7 @@ pub(crate) fn start_again(
         completion_callbacks: if is_retry { callbacks(run) } else { Vec::new() },
         inherited_build_id: started.inherited_build_id.clone(),
         priority: started.priority.clone(),
-        ..inherited(draft, run, &new_run_id)
+        ..inherited(draft, run, &plan.run_id)
     };
     inherit::apply(
         if is_retry {
@@ -117,7 +130,7 @@ pub(crate) fn start_again(
         },
         &mut attributes,
     );
-    create(draft, closed_run_id, new_run_id, attributes);
+    create(draft, closed_run_id, plan.run_id, attributes);
 }
 
 /// Starts the successor for a continue-as-new command. The caller must already have filled the command's unset fields

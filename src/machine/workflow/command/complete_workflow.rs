@@ -1,7 +1,5 @@
 //! COMPLETE_WORKFLOW_EXECUTION: closes the run as completed, and starts the next run of a cron workflow.
 
-use alloc::string::String;
-
 use bristlecone_proto::over_limit;
 use bristlecone_proto::temporal::api::command::v1::{Command, CompleteWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::enums::v1::WorkflowTaskFailedCause as Cause;
@@ -29,16 +27,11 @@ pub(super) fn apply(
         );
         return Err(CommandFailure::fatal(Cause::BadScheduleActivityAttributes, message));
     }
-    let plan = successor::after_success(draft.run(&ctx.run_id), draft.now());
-    let new_run_id = if plan.is_some() {
-        draft.new_run_id()
-    } else {
-        String::new()
-    };
+    let plan = successor::after_success(draft, &ctx.run_id);
     let completed = WorkflowExecutionCompletedEventAttributes {
         result: attributes.result.clone(),
         workflow_task_completed_event_id: ctx.completed_event_id,
-        new_execution_run_id: new_run_id.clone(),
+        new_execution_run_id: successor::new_execution_run_id(plan.as_ref()),
     };
     close(
         draft,
@@ -47,7 +40,7 @@ pub(super) fn apply(
         Attributes::WorkflowExecutionCompletedEventAttributes(completed),
     );
     if let Some(plan) = plan {
-        successor::start_again(draft, &ctx.run_id, new_run_id, &plan, attributes.result.clone(), None);
+        successor::start_again(draft, &ctx.run_id, plan, attributes.result.clone(), None);
     }
     Ok(())
 }

@@ -1,7 +1,5 @@
 //! FAIL_WORKFLOW_EXECUTION: closes the run as failed, and starts a retry or the next cron run if there is one.
 
-use alloc::string::String;
-
 use bristlecone_proto::over_limit;
 use bristlecone_proto::temporal::api::command::v1::{Command, FailWorkflowExecutionCommandAttributes};
 use bristlecone_proto::temporal::api::enums::v1::{ContinueAsNewInitiator, WorkflowTaskFailedCause as Cause};
@@ -35,17 +33,12 @@ pub(super) fn apply(
         );
         return Err(CommandFailure::fatal(CAUSE, message));
     }
-    let (plan, retry_state) = successor::after_failure(draft.run(&ctx.run_id), failure, draft.now());
-    let new_run_id = if plan.is_some() {
-        draft.new_run_id()
-    } else {
-        String::new()
-    };
+    let (plan, retry_state) = successor::after_failure(draft, &ctx.run_id, failure);
     let failed = WorkflowExecutionFailedEventAttributes {
         failure: Some(failure.clone()),
         retry_state: retry_state.into(),
         workflow_task_completed_event_id: ctx.completed_event_id,
-        new_execution_run_id: new_run_id.clone(),
+        new_execution_run_id: successor::new_execution_run_id(plan.as_ref()),
     };
     close(
         draft,
@@ -59,14 +52,7 @@ pub(super) fn apply(
             ContinueAsNewInitiator::CronSchedule => draft.run(&ctx.run_id).started.last_completion_result.clone(),
             _ => None,
         };
-        successor::start_again(
-            draft,
-            &ctx.run_id,
-            new_run_id,
-            &plan,
-            last_result,
-            Some(failure.clone()),
-        );
+        successor::start_again(draft, &ctx.run_id, plan, last_result, Some(failure.clone()));
     }
     Ok(())
 }
