@@ -109,7 +109,9 @@ async def test_temporal_is_locked_and_a_second_cluster_needs_a_flag(cluster, nod
     old, first = Calls(await temporal.connect(namespace)), Migration(cluster, temporal, namespace)
     second = Migration(node, temporal, namespace)
     await old.start("order")
-    await old.complete("order", activity("charge"))
+    # After a single change of its limit, about one queue in seven still dispatches a task.
+    queues = ["charge", *(f"mail-{n}" for n in range(24))]
+    await old.complete("order", *map(activity, queues))
     await old.limit("charge", 7)
     await old.schedule("yearly", timedelta(days=365))
     await old.listed(1)
@@ -134,13 +136,14 @@ async def test_temporal_is_locked_and_a_second_cluster_needs_a_flag(cluster, nod
     assert await activity_rate(old, "charge") == 7
     for _ in range(2):
         assert "Revoke" in (await first("lock", address, "--yes"))["summary"]
+        tasks = await asyncio.gather(*(brief_poll(old.client, queue, "worker") for queue in queues))
+        assert [task.activity_id for task in tasks if task.task_token] == []
     assert "too late" in await first("abort", succeeds=False)
 
     assert [it["kind"] for it in plan(namespace, temporal.address, code=2)["findings"]] == ["handed-over", "locked"]
     assert "--ignore-handover" in await second("cutover", *PATIENT, succeeds=False)
     assert "--ignore-handover" in await second.start(succeeds=False)
     assert "already been moved here" in await first.start("--ignore-handover", succeeds=False)
-    assert not (await brief_poll(old.client, "charge", "worker")).task_token
     with pytest.raises(RPCError, match="Deprecated"):
         await old.start("late")
 

@@ -29,7 +29,7 @@ use bristlecone_runtime::retry::RetryPolicy;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt, TryStreamExt};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::handover::check_is_ours;
 use super::report::shortened;
@@ -40,6 +40,8 @@ use crate::temporal::{Client, dial};
 
 /// A step of the lock gives up after this, so that the credentials are not kept for a Temporal that has been retired.
 const LOCK_RETRY: RetryPolicy = RETRY.with_time_limit(Duration::from_secs(60));
+/// The time that Temporal is given to apply a queue's rate limit in all of its partitions.
+const LIMIT_PROPAGATION_TIME: Duration = Duration::from_secs(1);
 
 impl Context {
     /// Requests the lock, and returns the namespace.
@@ -192,7 +194,18 @@ impl Session<'_> {
         if !self.source().await?.has(Ability::QueueConfig) {
             return Ok(());
         }
-        for name in &self.queues_to_lock().await? {
+        let queues = self.queues_to_lock().await?;
+        self.lock_queues(&queues).await?;
+
+        // Temporal's older matcher, the default before 1.31, passes a queue's first task through the rate limiter
+        // before a worker asks for it. A change of the queue's settings makes it do so again, but sometimes still with
+        // the former rate. A second change takes that task back.
+        sleep(LIMIT_PROPAGATION_TIME).await;
+        self.lock_queues(&queues).await
+    }
+
+    async fn lock_queues(&self, names: &BTreeSet<String>) -> Result<()> {
+        for name in names {
             let lock_queue = |source: Source| async move { source.lock_queue(&self.ctx.tasks, name).await };
             self.change_source(LOCK_RETRY, lock_queue).await?;
         }

@@ -151,15 +151,14 @@ impl Source {
             .await
     }
 
-    /// Makes Temporal dispatch no activity task of a queue. Idempotent.
+    /// Limits an activity queue to no tasks. A queue that is already locked is written again, and keeps the record of
+    /// its former rate.
     pub(crate) async fn lock_queue(&self, tasks: &Tasks, name: &str) -> Result<()> {
         let described = unless_invalid(self.describe_queue(name, TaskQueueType::Activity).await.map(Some))?;
         let Some(mut config) = described.map(|queue| queue.config.unwrap_or_default()) else {
             return Ok(());
         };
-        if undo_lock(&mut config) {
-            return Ok(());
-        }
+        undo_lock(&mut config);
         self.limit_queue(tasks, name, lock_of(&config)).await
     }
 
