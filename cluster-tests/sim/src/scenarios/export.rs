@@ -27,7 +27,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use super::refusals::refused;
-use super::{TestCluster, WAIT_TIMEOUT, internals, until};
+use super::{FROZEN_KEEP_LOG_KIB, TestCluster, WAIT_TIMEOUT, internals, until};
 use crate::clients::NAMESPACE;
 use crate::nemesis::admin;
 use crate::node::SimNode;
@@ -93,7 +93,7 @@ pub(super) async fn under_crashes(seed: u64) -> anyhow::Result<()> {
 pub(super) async fn with_stale_leader(seed: u64) -> anyhow::Result<()> {
     let (cluster, _) = form(seed, 1).await?;
     let (_, [stale, meta_leader, _]) = cluster.roles().await?;
-    super::freeze_metadata(&stale)?;
+    cluster.freeze_metadata(&stale)?;
     begin(&cluster, &meta_leader).await?;
     let mut views = internals(&meta_leader)?.meta.watch();
     let has_moved = timeout(WAIT_TIMEOUT, views.wait_for(|view| phase_of(view) == Phase::Exported))
@@ -211,8 +211,7 @@ async fn form(seed: u64, shards: u32) -> anyhow::Result<(TestCluster, Target)> {
         shards,
         mixed: false,
         small_caches: false,
-        // Otherwise a node whose metadata is frozen would catch up through a snapshot.
-        keep_log_kib: 512,
+        keep_log_kib: FROZEN_KEEP_LOG_KIB,
         ..Options::draw(seed)
     };
     let cluster = TestCluster::unstarted(options)?;

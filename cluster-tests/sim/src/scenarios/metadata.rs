@@ -19,8 +19,9 @@ use bristlecone_storage::state::keys::slot_of;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-use super::{TestCluster, complete_task, internals, leads, poll, until};
+use super::{FROZEN_KEEP_LOG_KIB, TestCluster, complete_task, internals, leads, poll, until};
 use crate::node::SimNode;
+use crate::options::Options;
 use crate::script;
 use crate::tenants::{Tenant, execution};
 use crate::wire::Wire;
@@ -141,10 +142,16 @@ pub(super) async fn deletion_with_stale_leader(cluster: &TestCluster) -> anyhow:
 }
 
 /// Checks that a namespace is not removed while a shard leader that has missed the deletion still adds runs to it.
-pub(super) async fn removal_with_stale_leader(cluster: &TestCluster) -> anyhow::Result<()> {
+pub(super) async fn removal_with_stale_leader(seed: u64) -> anyhow::Result<()> {
+    let options = Options {
+        shards: 1,
+        keep_log_kib: FROZEN_KEEP_LOG_KIB,
+        ..Options::draw(seed)
+    };
+    let cluster = TestCluster::with_options(options).await?;
     let (_, [stale, _, current]) = cluster.roles().await?;
-    let former = register(cluster, &stale).await?;
-    super::freeze_metadata(&stale)?;
+    let former = register(&cluster, &stale).await?;
+    cluster.freeze_metadata(&stale)?;
     delete_without_fence(&current, record(&stale)?).await?;
     sleep(Duration::from_secs(20)).await;
     let is_removed = internals(&current)?.meta.view().namespace_by_id(&former.id).is_none();

@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::splits::{split, widest};
-use super::{TestCluster, WAIT_TIMEOUT, complete_task, internals, poll, until};
+use super::{FROZEN_KEEP_LOG_KIB, TestCluster, WAIT_TIMEOUT, complete_task, internals, poll, until};
 use crate::clients::NAMESPACE;
 use crate::invariants::{histories, rows, staging};
 use crate::nemesis::admin;
@@ -141,7 +141,7 @@ pub(super) async fn with_stale_leader(seed: u64) -> anyhow::Result<()> {
         .api(&stale)
         .start_workflow_execution(start(RECEIVER, ""))
         .await?;
-    super::freeze_metadata(&stale)?;
+    cluster.freeze_metadata(&stale)?;
     drop(timeout(WAIT_TIMEOUT / 3, reach(&cluster, Phase::Watching, 0)).await);
     let has_moved = phase_at(&meta_leader) >= Phase::Watching;
     let is_acknowledged = cluster
@@ -180,7 +180,7 @@ pub(super) async fn return_with_stale_leader(seed: u64) -> anyhow::Result<()> {
         .start_workflow_execution(start(RECEIVER, ""))
         .await?;
 
-    super::freeze_metadata(&stale)?;
+    cluster.freeze_metadata(&stale)?;
     admin(&cluster.world, &meta_leader)
         .abort_migration(return_request())
         .await?;
@@ -258,7 +258,7 @@ pub(super) async fn over_late_start(seed: u64) -> anyhow::Result<()> {
     let meta = internals(&meta_leader)?.meta;
     let stale_meta = internals(&stale)?.meta;
     until("current metadata", async || stale_meta.catch_up().await.is_ok()).await?;
-    super::freeze_metadata(&stale)?;
+    cluster.freeze_metadata(&stale)?;
     let start_late = async {
         until("the deletion", async || {
             meta.view()
@@ -437,6 +437,7 @@ async fn clusters(seed: u64) -> anyhow::Result<(TestCluster, TestCluster)> {
     let cluster = TestCluster::unstarted(Options {
         nodes: 3,
         shards: 1,
+        keep_log_kib: FROZEN_KEEP_LOG_KIB,
         ..plain(seed)
     })?;
     cluster

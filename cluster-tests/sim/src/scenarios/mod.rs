@@ -298,6 +298,8 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
 
 /// How long to wait for a condition, in simulated time.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
+/// More log than a scenario writes to the metadata group while a node is frozen, so that no snapshot is sent.
+const FROZEN_KEEP_LOG_KIB: u64 = 512;
 
 /// Runs a scenario. Nothing else may run in the process at the same time.
 ///
@@ -530,7 +532,7 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "removal-before-stale-leader" => {
                 metadata::removal_before_stale_leader(&TestCluster::new(seed, 1).await?).await
             }
-            "removal-with-stale-leader" => metadata::removal_with_stale_leader(&TestCluster::new(seed, 1).await?).await,
+            "removal-with-stale-leader" => metadata::removal_with_stale_leader(seed).await,
             "migration-under-signals" => migration::under_signals(seed).await,
             "return-with-stale-leader" => migration::return_with_stale_leader(seed).await,
             "return-and-lock-under-crashes" => migration::return_and_lock_under_crashes(seed).await,
@@ -611,6 +613,16 @@ impl TestCluster {
         )?;
         world.call_faults.heal();
         Ok(Self { world, node_events })
+    }
+
+    /// Keeps a follower's metadata as it is, although all of its links work. The cluster must have been formed with
+    /// [`FROZEN_KEEP_LOG_KIB`].
+    fn freeze_metadata(&self, node: &SimNode) -> anyhow::Result<()> {
+        ensure!(
+            self.world.options.keep_log_kib >= FROZEN_KEEP_LOG_KIB,
+            "the leader keeps too little of its log, so the frozen node could catch up through a snapshot"
+        );
+        refuse_metadata_entries(node)
     }
 
     /// From now on, a node that exits is restarted, and that is a violation.
@@ -789,9 +801,8 @@ fn internals(node: &SimNode) -> anyhow::Result<Internals> {
     Ok(node.up().context("the node is down")?.internals)
 }
 
-/// Keeps a node's metadata as it is, although all of its links work. It still accepts a snapshot, so this lasts only
-/// while the leader keeps its log.
-fn freeze_metadata(node: &SimNode) -> anyhow::Result<()> {
+/// Makes a node refuse entries of the metadata group, although all of its links work. It still accepts a snapshot.
+fn refuse_metadata_entries(node: &SimNode) -> anyhow::Result<()> {
     internals(node)?
         .groups
         .group(META_GROUP)

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::restore::first_point;
 use super::splits::{split, widest};
-use super::{TestCluster, freeze_metadata, poll, until};
+use super::{TestCluster, poll, refuse_metadata_entries, until};
 use crate::backups;
 use crate::bank::Bank;
 use crate::clients::NAMESPACE;
@@ -303,7 +303,10 @@ pub(super) async fn running_primary(seed: u64) -> anyhow::Result<()> {
     for node in world.nodes() {
         admin(world, &node).schedule_backup(off.clone()).await?;
     }
-    world.nodes().iter().try_for_each(|node| freeze_metadata(node))?;
+    world
+        .nodes()
+        .iter()
+        .try_for_each(|node| refuse_metadata_entries(node))?;
     ensure!(
         primary.runs_within(10).await,
         "violated: takeover: a promotion alone stopped the primary"
