@@ -58,14 +58,24 @@ def test_quick_start(shell):
     steps = ["1. Get the binary", "2. Start a node", "3. Run a workflow", "4. Add two nodes"]
     create_key = commands(FIRST_WORKFLOW, "With TLS and an API key")
     with_own_key = f"TEMPORAL_API_KEY=$({create_key}) {sys.executable} docs/examples/python/hello.py\n"
-    output = shell(commands(QUICK_START, *steps) + with_own_key + commands(QUICK_START, "5. Clean up"))
+    script = commands(QUICK_START, *steps)
+    # The page describes these steps in words. The last job that it started is n3.
+    start_n3 = re.search(r"\(set -a.*\n.*--node-name n3 .*", script)[0]
+    failure = f"""
+kill -9 $!; wait $! 2>/dev/null || true
+TEMPORAL_ADDRESS=127.0.0.1:7333 {sys.executable} docs/examples/python/hello.py
+{start_n3}
+until bristlecone cluster health --address 127.0.0.1:7433 2>/dev/null | grep -x healthy; do kill -0 $!; sleep 1; done
+TEMPORAL_ADDRESS=127.0.0.1:7433 {sys.executable} docs/examples/python/hello.py
+"""
+    output = shell(script + with_own_key + failure + commands(QUICK_START, "5. Clean up"))
 
     def rows(text):
         # The new nodes get their ids in the order in which they join, and may take a moment to report their health.
         return sorted(re.sub(r"^\d +(\S+ +\S+) +\S+", r"\1", line).split() for line in text.splitlines())
 
     shown = "".join(block for step in steps for block in documented_blocks(QUICK_START, step, "text"))
-    assert rows(output) == rows(shown + "Hello, Python!\n")
+    assert rows(output) == rows(shown + "healthy\n" + 3 * "Hello, Python!\n")
 
 
 def test_a_node_of_the_quick_start_does_not_restart_without_its_secrets(shell):
