@@ -1,4 +1,5 @@
-"""An application that must not notice a switchover. Its client, worker and workflows have the SDK's default options.
+"""An application that must not notice a switchover. It has the SDK's default options, except for those that
+docs/operate/standby.md asks for.
 
 `orders.py ADDRESS` runs a worker and clients. Each line on standard input is a command. Nothing ignores duplicates, and
 no wait for a result is repeated.
@@ -31,6 +32,7 @@ PAUSE_SECONDS = 0.2
 # The step of the journal that runs from the first command to the last.
 LONG_STEP = "journal", "haul"
 HEARTBEAT_TIMEOUT = timedelta(seconds=15)
+HEARTBEAT_INTERVAL = timedelta(seconds=5)
 
 # How often each step of each order has begun.
 performed: Counter[tuple[str, str]] = Counter()
@@ -114,9 +116,9 @@ class Shop:
         )
 
     async def stall(self) -> str:
-        """Waits until writes have been paused for longer than the SDK retries them."""
-        failed = self.failed_signals
-        return await self.until(lambda: self.failed_signals > failed)
+        """Waits until the SDK has given up retrying two signals in turn, which is longer than the heartbeat timeout."""
+        failed = self.failed_signals + 2
+        return await self.until(lambda: self.failed_signals >= failed)
 
     async def until(self, condition: Callable[[], bool]) -> str:
         while not condition():
@@ -190,7 +192,12 @@ async def main(address: str) -> None:
     client = await Client.connect(address)
     runner = UnsandboxedWorkflowRunner()
     async with Worker(
-        client, task_queue=QUEUE, workflows=[Order, Journal], activities=[perform, haul], workflow_runner=runner
+        client,
+        task_queue=QUEUE,
+        workflows=[Order, Journal],
+        activities=[perform, haul],
+        workflow_runner=runner,
+        max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
     ):
         shop = Shop(client, await client.start_workflow(Journal.run, id="journal", task_queue=QUEUE))
         commands = {"wait": shop.wait, "stall": shop.stall, "pause": shop.pause, "audit": shop.audit}
