@@ -25,6 +25,7 @@ mod failed_sync;
 mod fifty_nodes;
 mod floods;
 mod following;
+mod forwarding;
 mod hand_over;
 mod health;
 mod hold;
@@ -102,6 +103,10 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("redelivery-after-new-run", Some(Bug::ReceiptsLost)),
     ("read-on-isolated-leader", Some(Bug::ReadWithoutBarrier)),
     ("write-on-isolated-leader", Some(Bug::LostMemoryApplied)),
+    ("write-on-isolated-leader", Some(Bug::HoleApplied)),
+    ("forwarded-call-loses-its-reply", Some(Bug::RetriedAsNew)),
+    ("read-from-lagging-replica", Some(Bug::ShortPages)),
+    ("lost-broker", Some(Bug::OfferedOnce)),
     ("restart-with-one-way-link", Some(Bug::ReadyWhileUnreachable)),
     (
         "restart-without-inbound-links",
@@ -154,7 +159,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("tasks-across-transfers", Some(Bug::SpeculativeTaskNotHandedOver)),
     ("tasks-across-epoch-restarts", Some(Bug::SoftStartsNotInherited)),
     ("tasks-across-connection-resets", Some(Bug::DeliveriesNotChecked)),
-    ("tasks-across-restarts", None),
+    ("tasks-across-restarts", Some(Bug::PollsNotWithdrawn)),
     ("tasks-across-replica-moves", None),
     ("archive-loses-objects", Some(Bug::ArchiveNotChecked)),
     ("archival-under-faults", Some(Bug::PurgedBeforeArchived)),
@@ -217,6 +222,7 @@ pub const ALL: &[(&str, Option<Bug>)] = &[
     ("long-absences", Some(Bug::LogPurgedDuringSnapshot)),
     ("lasting-broken-link", Some(Bug::NothingRelayed)),
     ("lasting-isolation", Some(Bug::UnfitBrokerKept)),
+    ("lasting-isolation", Some(Bug::BrokerKept)),
     ("lasting-wrong-mtu", Some(Bug::HeartbeatsOutliveReplication)),
     ("lasting-hung-disk", Some(Bug::RespondingCountsAsLive)),
     ("lasting-full-disk", Some(Bug::SmallReplicasKept)),
@@ -323,6 +329,11 @@ pub fn run(name: &str, seed: u64) -> anyhow::Result<()> {
             "write-on-isolated-leader" => {
                 isolated_leader::acknowledges_no_write(&TestCluster::new(seed, 1).await?).await
             }
+            "forwarded-call-loses-its-reply" => forwarding::lost_reply(&TestCluster::new(seed, 1).await?).await,
+            "read-from-lagging-replica" => {
+                forwarding::read_from_lagging_replica(&TestCluster::new(seed, 1).await?).await
+            }
+            "lost-broker" => forwarding::lost_broker(&TestCluster::with_full_caches(seed, 1).await?).await,
             "restart-without-link-to-drained-node" => {
                 one_way_link::drained_peer(&TestCluster::new(seed, 1).await?).await
             }

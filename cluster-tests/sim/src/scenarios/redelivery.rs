@@ -220,7 +220,7 @@ pub(super) async fn has_event(
     Ok(types.contains(&event_type))
 }
 
-async fn event_types(
+pub(super) async fn event_types(
     cluster: &TestCluster,
     node: &Arc<SimNode>,
     tenant: &Tenant,
