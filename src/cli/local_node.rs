@@ -4,7 +4,7 @@
 //! `bristlecone start` describes its node in the file `local.toml` of the data directory. The file has paths, and no
 //! secrets. A command reads it from `BRISTLECONE_DATA_DIR`, or else from the data directory of the image and the
 //! package, and uses it only for what the command's own flags leave open. The next start reads it too, so that
-//! a forgotten flag cannot turn off TLS or authorization.
+//! a forgotten flag cannot admit anonymous callers.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -16,6 +16,7 @@ use std::path::{self, Path, PathBuf};
 use anyhow::{Context, ensure};
 use bristlecone_base::listen::host_of;
 use bristlecone_base::platform::host_name;
+use bristlecone_base::tls::ClientAuth;
 use bristlecone_node::server::container::PACKAGED_DATA_DIR;
 use bristlecone_node::server::settings::Settings;
 use bristlecone_node::{NodeConfig, PeerTlsOptions};
@@ -26,10 +27,6 @@ use crate::cert::secrets_dir::CA_FILE;
 use crate::cert::write::replace_generated;
 
 const FILE: &str = "local.toml";
-/// The settings that turn on TLS for clients.
-const TLS_SETTINGS: &[&str] = &["secrets-dir", "tls-dir", "tls-cert", "tls-key"];
-/// The settings that turn on authorization.
-const AUTHORIZATION_SETTINGS: &[&str] = &["secrets-dir", "admin-key-file", "auth-config"];
 
 /// The contents of `local.toml`. All paths are absolute.
 #[derive(Debug, Serialize, Deserialize)]
@@ -48,6 +45,8 @@ pub(crate) struct LocalNode {
     pub admin_key_file: Option<PathBuf>,
     /// The settings that were given to the node, except for secrets.
     pub settings: Table,
+    /// What [`check_protections_kept`] requires of the next start.
+    protections: Vec<Protection>,
     /// The user and group that own `local.toml`.
     #[serde(skip)]
     owner: (u32, u32),
@@ -96,6 +95,8 @@ impl LocalNode {
             "" => config.internal_listen.to_string(),
             advertised => advertised.to_string(),
         };
+        let mut protections = Protection::ALL.to_vec();
+        protections.retain(|protection| protection.is_on(config));
         Ok(Self {
             address,
             internal_address,
@@ -105,6 +106,7 @@ impl LocalNode {
             has_inline_token: matches!(config.peer_tls, Some(PeerTlsOptions::JoinToken(_))),
             admin_key_file: config.auth.admin_key_file.as_deref().map(path::absolute).transpose()?,
             settings: table,
+            protections,
             owner: (0, 0),
         })
     }
@@ -193,17 +195,18 @@ impl LocalNode {
     }
 }
 
-/// Checks that `config` keeps the TLS and the authorization of the node's previous start, unless it has `--insecure`.
+/// Checks that `config` keeps the protections of the last `bristlecone start` in its data directory. A caller that has
+/// `--insecure` may proceed despite an error.
 ///
-/// A node may listen on loopback without either. It would then rejoin its secured cluster, and let every user of the
+/// A node may listen on loopback without any. It would then rejoin its secured cluster, and let every user of the
 /// machine create an admin key that all nodes accept.
 ///
 /// # Errors
-/// A protection would be turned off, and the message names the settings that the previous start had. Or one is off, and
-/// those settings cannot be read.
+/// A protection would be turned off, and the message names the settings that the previous start had. Or TLS or
+/// authorization is off, and the previous start's description cannot be read.
 pub(crate) fn check_protections_kept(config: &NodeConfig) -> anyhow::Result<()> {
-    let is_protected = config.tls.is_some() && config.auth.is_enabled();
-    if config.insecure || is_protected {
+    // Such a node admits no anonymous caller, whether or not it requires client certificates.
+    if config.tls.is_some() && config.auth.is_enabled() {
         return Ok(());
     }
     let Some(data_dir) = &config.data_dir else {
@@ -213,38 +216,76 @@ pub(crate) fn check_protections_kept(config: &NodeConfig) -> anyhow::Result<()> 
     let previous = PreviousStart::read(&path).with_context(|| {
         format!(
             "cannot read {}, which says whether this node last started with TLS and authorization. Run this command \
-             as the node's user. If the file is corrupt or not the node's own, check that these settings are complete, \
-             and move it away",
+             as the node's user, with --secrets-dir or the other security settings of its cluster. If the cluster has \
+             none, pass --insecure",
             path.display()
         )
     })?;
 
-    let protections = [
-        ("TLS", config.tls.is_some(), TLS_SETTINGS),
-        ("authorization", config.auth.is_enabled(), AUTHORIZATION_SETTINGS),
-    ];
     let mut lost = Vec::new();
     let mut previous_flags = BTreeSet::new();
-    for (name, is_on, keys) in protections {
-        let flags = previous.flags(keys);
-        if !is_on && !flags.is_empty() {
-            lost.push(name);
-            previous_flags.extend(flags);
+    for protection in &previous.protections {
+        if !protection.is_on(config) {
+            lost.push(protection.name());
+            previous_flags.extend(previous.flags(protection.settings()));
         }
     }
     ensure!(
         lost.is_empty(),
-        "this node last started with {}, which these settings would turn off. Start it with its previous settings, \
-         including {}. If the change is intended, pass --insecure once",
+        "this node last started with {}, which these settings would turn off. Run `bristlecone start` with its \
+         previous settings, including {}. To open the cluster's data to everybody who can reach this node, pass \
+         --insecure",
         lost.join(" and "),
         Vec::from_iter(previous_flags).join(" ")
     );
     Ok(())
 }
 
+/// A defense of the API port that a restart must not lose by accident.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum Protection {
+    Tls,
+    Authorization,
+    ClientCertificates,
+}
+
+impl Protection {
+    const ALL: [Self; 3] = [Self::Tls, Self::Authorization, Self::ClientCertificates];
+
+    fn is_on(self, config: &NodeConfig) -> bool {
+        match self {
+            Self::Tls => config.tls.is_some(),
+            Self::Authorization => config.auth.is_enabled(),
+            Self::ClientCertificates => config
+                .tls
+                .as_ref()
+                .is_some_and(|tls| tls.client_ca.is_some() && tls.client_auth == ClientAuth::Required),
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Tls => "TLS",
+            Self::Authorization => "authorization",
+            Self::ClientCertificates => "required client certificates",
+        }
+    }
+
+    /// Returns the keys of the settings that turn it on.
+    fn settings(self) -> &'static [&'static str] {
+        match self {
+            Self::Tls => &["secrets-dir", "tls-dir", "tls-cert", "tls-key"],
+            Self::Authorization => &["secrets-dir", "admin-key-file", "auth-config"],
+            Self::ClientCertificates => &["tls-client-ca", "tls-client-auth"],
+        }
+    }
+}
+
 /// The part of `local.toml` that the next start reads. It ignores the rest, which another version may have written.
 #[derive(Default, Deserialize)]
 struct PreviousStart {
+    protections: Vec<Protection>,
     settings: Table,
 }
 
@@ -308,13 +349,23 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_loses_tls_or_authorization_only_with_insecure() {
+    fn a_restart_keeps_its_protections() {
         let dir = tempfile::tempdir().unwrap();
         let tls = "tls-cert = '/c'\ntls-key = '/k'";
+        let mutual_tls = "tls-cert = '/c'\ntls-key = '/k'\ntls-client-ca = '/ca'\ntls-client-auth = 'required'";
         let cases = [
             ("", "", None),
             ("", "secrets-dir = '/s'", None),
-            ("secrets-dir = '/s'", "insecure = true", None),
+            (mutual_tls, "secrets-dir = '/s'", None),
+            (mutual_tls, mutual_tls, None),
+            (
+                mutual_tls,
+                "tls-cert = '/c'\ntls-key = '/k'\ntls-client-ca = '/ca'",
+                Some((
+                    "required client certificates",
+                    "--tls-client-auth required --tls-client-ca /ca",
+                )),
+            ),
             ("secrets-dir = '/s'", "tls-dir = '/t'\nauth-config = '/a'", None),
             (
                 "secrets-dir = '/s'",
@@ -364,7 +415,6 @@ mod tests {
                 );
             }
             check("secrets-dir = '/s'").unwrap();
-            check("insecure = true").unwrap();
         };
         check("").unwrap();
 
@@ -373,13 +423,28 @@ mod tests {
             assert_refuses_unprotected();
         }
 
-        fs::write(&path, "field-of-a-later-version = 1\n[settings]").unwrap();
+        fs::write(&path, "field-of-a-later-version = 1\nprotections = []\n[settings]").unwrap();
         check("").unwrap();
 
         // Root can read a file with any mode, but nobody can read a directory as a file.
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
         assert_refuses_unprotected();
+    }
+
+    #[test]
+    fn no_truncation_of_the_file_hides_a_protection() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE);
+        let (settings, config) = parse(dir.path(), "secrets-dir = '/s'");
+        LocalNode::new(&settings, &config).unwrap().save(dir.path()).unwrap();
+        let contents = fs::read(&path).unwrap();
+
+        let (_, unprotected) = parse(dir.path(), "");
+        for length in 0..contents.len() {
+            fs::write(&path, &contents[..length]).unwrap();
+            assert!(check_protections_kept(&unprotected).is_err(), "{length} bytes");
+        }
     }
 
     #[test]

@@ -49,8 +49,14 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
         source: Some(Arc::new(source)),
         ..settings.clone().into_config()?
     };
-    write_local_files(&settings, &config)?;
-    serve::finish(runtime, serve::node(config, &signals, announce))
+    let postponed = write_local_files(&settings, &config)?;
+    let started = move |info: &ServerInfo| {
+        if let Some(description) = postponed {
+            description.save();
+        }
+        announce(info);
+    };
+    serve::finish(runtime, serve::node(config, &signals, started))
 }
 
 /// Checks the settings as [`run`] does.
@@ -58,16 +64,26 @@ pub(super) fn validate(settings: Settings) -> anyhow::Result<()> {
     logging::filter(settings.log_level())?;
     let settings = settings.with_container_defaults()?;
     let secrets = settings.secrets_plan();
-    local_node::check_protections_kept(&settings.into_config()?)?;
+    let config = settings.into_config()?;
+    if !config.insecure {
+        local_node::check_protections_kept(&config)?;
+    }
     secrets.as_ref().map_or(Ok(()), secrets_dir::check)
 }
 
 /// Creates the node's secrets, if it manages them itself, and describes the node for commands on this machine.
-fn write_local_files(settings: &Settings, config: &NodeConfig) -> anyhow::Result<()> {
+///
+/// If `--insecure` turns off a protection, this returns the description instead, to be saved once the node has started.
+/// So after a failed attempt, the next start must still have that protection.
+fn write_local_files(settings: &Settings, config: &NodeConfig) -> anyhow::Result<Option<Description>> {
     let data_dir = config.data_dir.as_deref().context("--data-dir is required")?;
     // Change nothing in a directory that another process uses, or that this version cannot use.
     let _lock = Env::lock(config)?;
-    local_node::check_protections_kept(config)?;
+    let keeps_protections = match local_node::check_protections_kept(config) {
+        Ok(()) => true,
+        Err(_) if config.insecure => false,
+        Err(error) => return Err(error),
+    };
     if let Some(plan) = settings.secrets_plan() {
         // Every member of the inviting cluster has a keyring. A package that was started too early has none.
         let is_member = data_dir.join("identity").exists();
@@ -90,14 +106,34 @@ fn write_local_files(settings: &Settings, config: &NodeConfig) -> anyhow::Result
             secrets_dir::keep_renewing(plan.dir, certificate, hosts)?;
         }
     }
-    // A node must be able to start on a full disk. The previous file then stays.
-    if let Err(error) = LocalNode::new(settings, config).and_then(|node| node.save(data_dir)) {
-        tracing::warn!(
-            "cannot record this start's settings, so commands on this machine may need flags to find this node, and \
-             the next start cannot check that it keeps them: {error:#}"
-        );
+
+    let description = Description {
+        node: LocalNode::new(settings, config),
+        data_dir: data_dir.to_path_buf(),
+    };
+    if !keeps_protections {
+        return Ok(Some(description));
     }
-    Ok(())
+    description.save();
+    Ok(None)
+}
+
+/// The contents of a data directory's `local.toml`, before they are written.
+struct Description {
+    node: anyhow::Result<LocalNode>,
+    data_dir: PathBuf,
+}
+
+impl Description {
+    /// Only logs a failure, because a node must be able to start on a full disk. The previous file then stays.
+    fn save(self) {
+        if let Err(error) = self.node.and_then(|node| node.save(&self.data_dir)) {
+            tracing::warn!(
+                "cannot record this start's settings, so commands on this machine may need flags to find this node, \
+                 and the next start cannot check that it keeps them: {error:#}"
+            );
+        }
+    }
 }
 
 fn announce(info: &ServerInfo) {
