@@ -144,6 +144,7 @@ async def test_temporal_is_locked_and_a_second_cluster_needs_a_flag(cluster, nod
     assert "--ignore-handover" in await second("cutover", *PATIENT, succeeds=False)
     assert "--ignore-handover" in await second.start(succeeds=False)
     assert "already been moved here" in await first.start("--ignore-handover", succeeds=False)
+    assert not (await brief_poll(old.client, "charge", "worker")).task_token
     with pytest.raises(RPCError, match="Deprecated"):
         await old.start("late")
 
