@@ -81,11 +81,21 @@ TEMPORAL_ADDRESS=127.0.0.1:7433 {sys.executable} docs/examples/python/hello.py
 def test_a_node_of_the_quick_start_does_not_restart_without_its_secrets(shell):
     restarts = """
 kill -9 $!; wait
+rm trial/n1/local.toml
 timeout 60 bristlecone start 2>&1 || echo "exit code $?"
 timeout 60 bristlecone start-dev --db-filename trial/n1 2>&1 || true
 # A start that fails must not turn anything off. This machine does not have that address.
 timeout 60 bristlecone start --insecure --listen 192.0.2.1:7233 2>&1 || true
 touch empty.toml; bristlecone config validate empty.toml 2>&1 || true
+
+timeout 60 bristlecone start --secrets-dir trial/mistyped 2>&1 || true
+bristlecone config validate empty.toml --secrets-dir trial/mistyped 2>&1 || true
+test ! -e trial/mistyped
+bristlecone cert init --dir trial/new >/dev/null
+bristlecone start --secrets-dir trial/new >trial/n1.log 2>&1 &
+until bristlecone auth whoami 2>/dev/null; do kill -0 $!; sleep 0.2; done
+kill -9 $!; wait
+
 bristlecone start --insecure >trial/n1.log 2>&1 &
 until bristlecone auth whoami 2>/dev/null; do kill -0 $!; sleep 0.2; done
 bristlecone config validate empty.toml
@@ -94,6 +104,7 @@ bristlecone config validate empty.toml
     refusals = re.findall(r"last started with TLS and authorization, .* --secrets-dir \S+/trial/secrets\.", output)
     assert len(refusals) == 3 and "exit code 1" in output, output
     assert "cannot listen on 192.0.2.1" in output
+    assert len(re.findall(r"trial/mistyped has no secrets, .* secrets in \S+/trial/secrets\.", output)) == 2, output
     assert "this node does not check credentials" in output
 
 

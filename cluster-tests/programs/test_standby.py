@@ -155,6 +155,23 @@ def sites(tmp_path):
         yield sites
 
 
+def test_a_standby_does_not_restart_without_its_protections(sites):
+    sites.primary()
+    standby = sites.standby(is_secured=True)
+    standby.follow()
+    standby.kill_all()
+    (standby.data_dir(1) / "local.toml").unlink()
+
+    standby.is_secured = False
+    refusal = standby.run(*standby.command(1), variables={}, succeeds=False)
+    assert "last started with TLS and authorization" in refusal
+    assert f"--admin-key-file {standby.certs}/admin-key" in refusal
+    for is_insecure in True, None:
+        standby.extra_flags["insecure"] = is_insecure
+        standby.follow()
+        standby.kill_all()
+
+
 def test_a_secured_majority_is_promoted_without_the_bucket_and_the_others_join(sites):
     primary, standby = sites.primary(), sites.standby(size=5, is_secured=True)
     standby.follow()

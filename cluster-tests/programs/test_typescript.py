@@ -1,12 +1,14 @@
-"""The TypeScript SDK: docs/examples/typescript, compiled in advance, and the server's npm package."""
+"""The TypeScript SDK: docs/examples/typescript, compiled in advance, the server's npm package, and heartbeats."""
 
 import platform
 import shutil
+import subprocess
 from pathlib import Path
 
-from harness import PROGRAM, ROOT, TOOLS, Endpoint, Process, eventually, free_port, is_listening
+from harness import PROGRAM, ROOT, TOOLS, Cluster, Endpoint, Process, eventually, free_port, is_listening
 
 EXAMPLE = TOOLS / "typescript"
+TSC = EXAMPLE / "node_modules/.bin/tsc", *"--strict --skipLibCheck --target es2022 --module node16 --types node".split()
 
 
 class Offline(Endpoint):
@@ -17,6 +19,35 @@ class Offline(Endpoint):
 def test_first_workflow(any_cluster):
     output = any_cluster.run("node", EXAMPLE / "lib" / "main.js", variables=any_cluster.variables(3))
     assert "Hello, TypeScript!" in output
+
+
+def test_the_standby_pages_heartbeat_interval_keeps_an_activity_running_while_writes_pause(tmp_path):
+    (tmp_path / "node_modules").symlink_to(EXAMPLE / "node_modules")
+    shutil.copy(Path(__file__).with_name("heartbeats.ts"), tmp_path)
+    Offline().run(*TSC, "heartbeats.ts", cwd=tmp_path)
+
+    with Cluster(size=1, is_secured=False) as cluster:
+        cluster.cli("backup", "schedule", f"--to={(tmp_path / 'backups').as_uri()}", "--continuous")
+        command = ["node", tmp_path / "heartbeats.js", cluster.address()]
+        with Process(command, tmp_path / "worker.log", stdin=subprocess.PIPE) as worker:
+            for queue in "advised", "default":
+                activity = {"activityId": queue, "activityType": {"name": "haul"}, "taskQueue": {"name": queue}}
+                timeouts = {"startToCloseTimeout": "600s", "heartbeatTimeout": "15s"}
+                cluster.rpc("StartActivityExecution", namespace="default", requestId=queue, **activity, **timeouts)
+                worker.wait_until(lambda line=f"{queue} started": line in worker.output(), "the activity to start")
+
+            # This is the state of a primary during a switchover.
+            cluster.cli("cluster", "hold", "--final")
+            worker.wait_until(lambda: "default was canceled" in worker.output(), "the SDK's own timer to fire")
+            cluster.cli("cluster", "resume")
+            worker.stdin.close()
+
+            def completed():
+                info = cluster.rpc("DescribeActivityExecution", namespace="default", activityId="advised")["info"]
+                return info["status"] == "ACTIVITY_EXECUTION_STATUS_COMPLETED" and info
+
+            assert eventually(completed, "the activity to complete")["attempt"] == 1
+            assert "advised was canceled" not in worker.output()
 
 
 def test_the_npm_package_serves_the_test_environments(tmp_path):
@@ -38,8 +69,7 @@ def test_the_npm_package_serves_the_test_environments(tmp_path):
     assert "no-such-command" in run("npx", "bristlecone", "no-such-command", succeeds=False)
 
     shutil.copy(Path(__file__).with_name("npm_package.ts"), project)
-    options = "--strict --skipLibCheck --target es2022 --module node16 --types node".split()
-    run(EXAMPLE / "node_modules/.bin/tsc", *options, "npm_package.ts")
+    run(*TSC, "npm_package.ts")
     output = run("node", "npm_package.js", EXAMPLE / "lib")
     assert "Hello, createLocal!" in output and "Hello, createTimeSkipping!" in output
 

@@ -3,12 +3,10 @@
 //! # Contract
 //! `bristlecone start` describes its node in the file `local.toml` of the data directory. The file has paths, and no
 //! secrets. A command reads it from `BRISTLECONE_DATA_DIR`, or else from the data directory of the image and the
-//! package, and uses it only for what the command's own flags leave open. The next start reads it too, so that
-//! a forgotten flag cannot admit anonymous callers.
+//! package, and uses it only for what the command's own flags leave open.
 
-use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::{ErrorKind, read_to_string};
+use std::fs::File;
+use std::io::read_to_string;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{self, Path, PathBuf};
@@ -16,7 +14,6 @@ use std::path::{self, Path, PathBuf};
 use anyhow::{Context, ensure};
 use bristlecone_base::listen::host_of;
 use bristlecone_base::platform::host_name;
-use bristlecone_base::tls::ClientAuth;
 use bristlecone_node::server::container::PACKAGED_DATA_DIR;
 use bristlecone_node::server::settings::Settings;
 use bristlecone_node::{NodeConfig, PeerTlsOptions};
@@ -45,8 +42,6 @@ pub(crate) struct LocalNode {
     pub admin_key_file: Option<PathBuf>,
     /// The settings that were given to the node, except for secrets.
     pub settings: Table,
-    /// What [`check_protections_kept`] requires of the next start.
-    protections: Vec<Protection>,
     /// The user and group that own `local.toml`.
     #[serde(skip)]
     owner: (u32, u32),
@@ -95,8 +90,6 @@ impl LocalNode {
             "" => config.internal_listen.to_string(),
             advertised => advertised.to_string(),
         };
-        let mut protections = Protection::ALL.to_vec();
-        protections.retain(|protection| protection.is_on(config));
         Ok(Self {
             address,
             internal_address,
@@ -106,7 +99,6 @@ impl LocalNode {
             has_inline_token: matches!(config.peer_tls, Some(PeerTlsOptions::JoinToken(_))),
             admin_key_file: config.auth.admin_key_file.as_deref().map(path::absolute).transpose()?,
             settings: table,
-            protections,
             owner: (0, 0),
         })
     }
@@ -195,120 +187,6 @@ impl LocalNode {
     }
 }
 
-/// Checks that `config` keeps the protections of the last `bristlecone start` in its data directory. A caller that has
-/// `--insecure` may proceed despite an error.
-///
-/// A node may listen on loopback without any. It would then rejoin its secured cluster, and let every user of the
-/// machine create an admin key that all nodes accept.
-///
-/// # Errors
-/// A protection would be turned off, and the message names the settings that the previous start had. Or TLS or
-/// authorization is off, and the previous start's description cannot be read.
-pub(crate) fn check_protections_kept(config: &NodeConfig) -> anyhow::Result<()> {
-    // Such a node admits no anonymous caller, whether or not it requires client certificates.
-    if config.tls.is_some() && config.auth.is_enabled() {
-        return Ok(());
-    }
-    let Some(data_dir) = &config.data_dir else {
-        return Ok(());
-    };
-    let path = data_dir.join(FILE);
-    let previous = PreviousStart::read(&path).with_context(|| {
-        format!(
-            "cannot read {}, which says whether this node last started with TLS and authorization. Run this command \
-             as the node's user, with --secrets-dir or the other security settings of its cluster. If the cluster has \
-             none, pass --insecure",
-            path.display()
-        )
-    })?;
-
-    let mut lost = Vec::new();
-    let mut previous_flags = BTreeSet::new();
-    for protection in &previous.protections {
-        if !protection.is_on(config) {
-            lost.push(protection.name());
-            previous_flags.extend(previous.flags(protection.settings()));
-        }
-    }
-    ensure!(
-        lost.is_empty(),
-        "this node last started with {}, which these settings would turn off. Run `bristlecone start` with its \
-         previous settings, including {}. To open the cluster's data to everybody who can reach this node, pass \
-         --insecure",
-        lost.join(" and "),
-        Vec::from_iter(previous_flags).join(" ")
-    );
-    Ok(())
-}
-
-/// A defense of the API port that a restart must not lose by accident.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-enum Protection {
-    Tls,
-    Authorization,
-    ClientCertificates,
-}
-
-impl Protection {
-    const ALL: [Self; 3] = [Self::Tls, Self::Authorization, Self::ClientCertificates];
-
-    fn is_on(self, config: &NodeConfig) -> bool {
-        match self {
-            Self::Tls => config.tls.is_some(),
-            Self::Authorization => config.auth.is_enabled(),
-            Self::ClientCertificates => config
-                .tls
-                .as_ref()
-                .is_some_and(|tls| tls.client_ca.is_some() && tls.client_auth == ClientAuth::Required),
-        }
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Tls => "TLS",
-            Self::Authorization => "authorization",
-            Self::ClientCertificates => "required client certificates",
-        }
-    }
-
-    /// Returns the keys of the settings that turn it on.
-    fn settings(self) -> &'static [&'static str] {
-        match self {
-            Self::Tls => &["secrets-dir", "tls-dir", "tls-cert", "tls-key"],
-            Self::Authorization => &["secrets-dir", "admin-key-file", "auth-config"],
-            Self::ClientCertificates => &["tls-client-ca", "tls-client-auth"],
-        }
-    }
-}
-
-/// The part of `local.toml` that the next start reads. It ignores the rest, which another version may have written.
-#[derive(Default, Deserialize)]
-struct PreviousStart {
-    protections: Vec<Protection>,
-    settings: Table,
-}
-
-impl PreviousStart {
-    /// Reads the file. Before the first start there is none, which counts as a start without settings.
-    fn read(path: &Path) -> anyhow::Result<Self> {
-        match fs::read_to_string(path) {
-            Ok(text) => Ok(toml::from_str(&text)?),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(Self::default()),
-            Err(error) => Err(error.into()),
-        }
-    }
-
-    /// Returns those of the settings `keys` that the node was given, each as a flag with its value.
-    fn flags(&self, keys: &[&str]) -> Vec<String> {
-        let flag = |key: &&str| {
-            let value = self.settings.get(*key)?.as_str()?;
-            Some(format!("--{key} {value}"))
-        };
-        keys.iter().filter_map(flag).collect()
-    }
-}
-
 /// Returns the names by which clients may call a node, apart from those of the loopback addresses.
 pub(crate) fn hosts(settings: &Settings, config: &NodeConfig) -> Vec<String> {
     let mut hosts = settings.secrets_plan().map_or_else(Vec::new, |plan| plan.hosts);
@@ -330,14 +208,11 @@ pub(crate) fn is_path(key: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use clap::Args;
 
     use super::*;
-
-    fn parse(data_dir: &Path, text: &str) -> (Settings, NodeConfig) {
-        let settings: Settings = toml::from_str(&format!("data-dir = '{}'\n{text}", data_dir.display())).unwrap();
-        (settings.clone(), settings.into_config().unwrap())
-    }
 
     #[test]
     fn the_paths_are_the_flags_that_take_a_file_or_a_directory() {
@@ -345,105 +220,6 @@ mod tests {
             let key = flag.get_long().unwrap();
             let value = flag.get_value_names().unwrap()[0].as_str();
             assert_eq!(is_path(key), ["FILE", "DIR"].contains(&value), "{key}");
-        }
-    }
-
-    #[test]
-    fn a_restart_keeps_its_protections() {
-        let dir = tempfile::tempdir().unwrap();
-        let tls = "tls-cert = '/c'\ntls-key = '/k'";
-        let mutual_tls = "tls-cert = '/c'\ntls-key = '/k'\ntls-client-ca = '/ca'\ntls-client-auth = 'required'";
-        let cases = [
-            ("", "", None),
-            ("", "secrets-dir = '/s'", None),
-            (mutual_tls, "secrets-dir = '/s'", None),
-            (mutual_tls, mutual_tls, None),
-            (
-                mutual_tls,
-                "tls-cert = '/c'\ntls-key = '/k'\ntls-client-ca = '/ca'",
-                Some((
-                    "required client certificates",
-                    "--tls-client-auth required --tls-client-ca /ca",
-                )),
-            ),
-            ("secrets-dir = '/s'", "tls-dir = '/t'\nauth-config = '/a'", None),
-            (
-                "secrets-dir = '/s'",
-                "",
-                Some(("TLS and authorization", "--secrets-dir /s")),
-            ),
-            ("secrets-dir = '/s'", tls, Some(("authorization", "--secrets-dir /s"))),
-            (
-                "secrets-dir = '/s'",
-                "admin-key-file = '/a'",
-                Some(("TLS", "--secrets-dir /s")),
-            ),
-            (tls, "", Some(("TLS", "--tls-cert /c --tls-key /k"))),
-            (
-                "admin-key-file = '/a'",
-                "",
-                Some(("authorization", "--admin-key-file /a")),
-            ),
-            ("auth-config = '/a'", "", Some(("authorization", "--auth-config /a"))),
-        ];
-        for (before, after, refusal) in cases {
-            let (settings, config) = parse(dir.path(), before);
-            LocalNode::new(&settings, &config).unwrap().save(dir.path()).unwrap();
-
-            let checked = check_protections_kept(&parse(dir.path(), after).1);
-            let Some((lost, flags)) = refusal else {
-                checked.unwrap();
-                continue;
-            };
-            let message = checked.expect_err(before).to_string();
-            assert!(message.contains(&format!("started with {lost}, which")), "{message}");
-            assert!(message.contains(&format!("including {flags}. ")), "{message}");
-        }
-    }
-
-    #[test]
-    fn an_unreadable_file_refuses_a_start_that_could_lose_a_protection() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(FILE);
-        let check = |text| check_protections_kept(&parse(dir.path(), text).1);
-        let assert_refuses_unprotected = || {
-            for text in ["", "admin-key-file = '/a'", "tls-cert = '/c'\ntls-key = '/k'"] {
-                let message = check(text).expect_err(text).to_string();
-                assert!(
-                    message.starts_with(&format!("cannot read {}", path.display())),
-                    "{message}"
-                );
-            }
-            check("secrets-dir = '/s'").unwrap();
-        };
-        check("").unwrap();
-
-        for contents in [&b""[..], b"\xff\0", b"[settings]\nsecrets-dir = '/"] {
-            fs::write(&path, contents).unwrap();
-            assert_refuses_unprotected();
-        }
-
-        fs::write(&path, "field-of-a-later-version = 1\nprotections = []\n[settings]").unwrap();
-        check("").unwrap();
-
-        // Root can read a file with any mode, but nobody can read a directory as a file.
-        fs::remove_file(&path).unwrap();
-        fs::create_dir(&path).unwrap();
-        assert_refuses_unprotected();
-    }
-
-    #[test]
-    fn no_truncation_of_the_file_hides_a_protection() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(FILE);
-        let (settings, config) = parse(dir.path(), "secrets-dir = '/s'");
-        LocalNode::new(&settings, &config).unwrap().save(dir.path()).unwrap();
-        let contents = fs::read(&path).unwrap();
-
-        let (_, unprotected) = parse(dir.path(), "");
-        for length in 0..contents.len() {
-            fs::write(&path, &contents[..length]).unwrap();
-            assert!(check_protections_kept(&unprotected).is_err(), "{length} bytes");
         }
     }
 

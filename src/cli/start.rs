@@ -7,7 +7,9 @@ use anyhow::{Context, ensure};
 use bristlecone_node::server::ServerInfo;
 use bristlecone_node::server::files::StartSettings;
 use bristlecone_node::server::settings::Settings;
-use bristlecone_node::{Env, KEYRING_FILE, NodeConfig};
+use bristlecone_node::{DataDir, Env, KEYRING_FILE, NodeConfig};
+use bristlecone_proto::record::Protections;
+use bristlecone_storage::vfs::RealVfs;
 
 use super::cert::secrets_dir;
 use super::local_node::{self, LocalNode};
@@ -49,14 +51,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
         source: Some(Arc::new(source)),
         ..settings.clone().into_config()?
     };
-    let postponed = write_local_files(&settings, &config)?;
-    let started = move |info: &ServerInfo| {
-        if let Some(description) = postponed {
-            description.save();
-        }
-        announce(info);
-    };
-    serve::finish(runtime, serve::node(config, &signals, started))
+    write_local_files(&settings, &config)?;
+    serve::finish(runtime, serve::node(config, &signals, announce))
 }
 
 /// Checks the settings as [`run`] does.
@@ -65,26 +61,23 @@ pub(super) fn validate(settings: Settings) -> anyhow::Result<()> {
     let settings = settings.with_container_defaults()?;
     let secrets = settings.secrets_plan();
     let config = settings.into_config()?;
-    if !config.insecure {
-        local_node::check_protections_kept(&config)?;
+    // `doctor` and a running node report an unreadable data directory by themselves.
+    let previous = previous_protections(&config).unwrap_or_default();
+    config.check_protections_kept(&previous)?;
+    if let Some(plan) = secrets {
+        secrets_dir::check_not_lost(&plan, &previous)?;
+        secrets_dir::check(&plan)?;
     }
-    secrets.as_ref().map_or(Ok(()), secrets_dir::check)
+    Ok(())
 }
 
 /// Creates the node's secrets, if it manages them itself, and describes the node for commands on this machine.
-///
-/// If `--insecure` turns off a protection, this returns the description instead, to be saved once the node has started.
-/// So after a failed attempt, the next start must still have that protection.
-fn write_local_files(settings: &Settings, config: &NodeConfig) -> anyhow::Result<Option<Description>> {
+fn write_local_files(settings: &Settings, config: &NodeConfig) -> anyhow::Result<()> {
     let data_dir = config.data_dir.as_deref().context("--data-dir is required")?;
-    // Change nothing in a directory that another process uses, or that this version cannot use.
+    // Change nothing in a directory that another process uses, or that this version or these settings cannot use.
     let _lock = Env::lock(config)?;
-    let keeps_protections = match local_node::check_protections_kept(config) {
-        Ok(()) => true,
-        Err(_) if config.insecure => false,
-        Err(error) => return Err(error),
-    };
     if let Some(plan) = settings.secrets_plan() {
+        secrets_dir::check_not_lost(&plan, &previous_protections(config)?)?;
         // Every member of the inviting cluster has a keyring. A package that was started too early has none.
         let is_member = data_dir.join("identity").exists();
         let is_plaintext_member = is_member && !data_dir.join(KEYRING_FILE).exists();
@@ -107,33 +100,16 @@ fn write_local_files(settings: &Settings, config: &NodeConfig) -> anyhow::Result
         }
     }
 
-    let description = Description {
-        node: LocalNode::new(settings, config),
-        data_dir: data_dir.to_path_buf(),
-    };
-    if !keeps_protections {
-        return Ok(Some(description));
+    // A node must be able to start on a full disk.
+    if let Err(error) = LocalNode::new(settings, config).and_then(|node| node.save(data_dir)) {
+        tracing::warn!("commands on this machine may need flags to find this node: {error:#}");
     }
-    description.save();
-    Ok(None)
+    Ok(())
 }
 
-/// The contents of a data directory's `local.toml`, before they are written.
-struct Description {
-    node: anyhow::Result<LocalNode>,
-    data_dir: PathBuf,
-}
-
-impl Description {
-    /// Only logs a failure, because a node must be able to start on a full disk. The previous file then stays.
-    fn save(self) {
-        if let Err(error) = self.node.and_then(|node| node.save(&self.data_dir)) {
-            tracing::warn!(
-                "cannot record this start's settings, so commands on this machine may need flags to find this node, \
-                 and the next start cannot check that it keeps them: {error:#}"
-            );
-        }
-    }
+fn previous_protections(config: &NodeConfig) -> anyhow::Result<Protections> {
+    let data_dir = config.data_dir.as_deref().context("--data-dir is required")?;
+    DataDir::existing(Arc::new(RealVfs), data_dir).protections()
 }
 
 fn announce(info: &ServerInfo) {

@@ -140,10 +140,6 @@ pub(super) fn run(args: Args) -> anyhow::Result<Outcome> {
     }
     let log_config = args.log_config;
     let config = config(args)?;
-    // The directory may belong to a member of a secured cluster.
-    if !config.insecure {
-        super::local_node::check_protections_kept(&config)?;
-    }
     if log_config {
         print(&format!("{config:#?}\n"));
     }

@@ -51,6 +51,8 @@ pub struct NodeConfig {
     pub peer_tls: Option<PeerTlsOptions>,
     /// Authentication and authorization of clients.
     pub auth: AuthOptions,
+    /// The value of `--secrets-dir`, which supplied the defaults of `tls`, `peer_tls` and `auth`.
+    pub secrets_dir: Option<PathBuf>,
     /// The keys that encrypt backups; `None` leaves them unencrypted.
     pub backup_keys: Option<Keys>,
     /// The file that `backup_keys` were read from.
@@ -85,8 +87,8 @@ pub struct NodeConfig {
     pub metrics_insecure: bool,
     /// Where the node sends traces; `None` disables them.
     pub tracing: Option<TraceOptions>,
-    /// Allows ports that other machines can reach to run without TLS or authorization. TLS and authorization stay on if
-    /// they are configured.
+    /// Allows ports that other machines can reach to run without TLS or authorization, and a restart without the
+    /// protections of the previous start. TLS and authorization stay on if they are configured.
     pub insecure: bool,
     /// Where namespaces may archive to.
     pub archival: ArchivalOptions,
@@ -219,6 +221,7 @@ impl NodeConfig {
             tls: None,
             peer_tls: None,
             auth: AuthOptions::default(),
+            secrets_dir: None,
             backup_keys: None,
             backup_key_file: None,
             backup_to: None,

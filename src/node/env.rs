@@ -95,8 +95,8 @@ impl Env {
         Self::open(config, Self::lock(config)?, Tasks::threaded())
     }
 
-    /// The quick first step of [`Env::system`]: checks the limit on open files and the data's feature level, and locks
-    /// the data directory.
+    /// The quick first step of [`Env::system`]: checks the limit on open files and the data's feature level, locks the
+    /// data directory, and checks that the settings keep the protections of the previous start.
     ///
     /// # Errors
     /// One of the checks fails, or the directory is locked or unusable.
@@ -105,8 +105,12 @@ impl Env {
         FileBudget::current().check()?;
         let Some(dir) = &config.data_dir else { return Ok(None) };
         refuse_root_in_foreign_directory(dir)?;
-        DataDir::new(Arc::new(RealVfs), dir)?.check_stored_level(config.feature_levels())?;
-        Ok(Some(Arc::from(RealVfs.lock(dir)?)))
+        let data = DataDir::new(Arc::new(RealVfs), dir)?;
+        data.check_stored_level(config.feature_levels())?;
+
+        let lock = RealVfs.lock(dir)?;
+        config.check_protections_kept(&data.protections()?)?;
+        Ok(Some(Arc::from(lock)))
     }
 
     /// The slow second step of [`Env::system`]: prepares the locked data directory and opens the state store.

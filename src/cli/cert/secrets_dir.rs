@@ -19,6 +19,7 @@ use bristlecone_base::config_file::read_file;
 use bristlecone_base::tls::reload::Files;
 use bristlecone_base::tls::{CertificateInfo, unix_now};
 use bristlecone_node::server::secrets_dir::{ADMIN_KEY_FILE, JOIN_TOKEN_FILE, SecretsPlan};
+use bristlecone_proto::record::Protections;
 use bristlecone_storage::vfs::{RealVfs, Vfs};
 
 use super::SERVER_CA;
@@ -118,6 +119,28 @@ pub(crate) fn set_aside_if_foreign(plan: &SecretsPlan) -> anyhow::Result<()> {
         "moved {} to {}, because this node has no data and the invitation has other secrets",
         plan.dir.display(),
         aside.display()
+    );
+    Ok(())
+}
+
+/// Checks that [`prepare`] would not generate all secrets again for a node that already had a secrets directory. Its
+/// clients would no longer trust the node, and the admin key of its cluster would no longer work there.
+///
+/// # Errors
+/// The directory has no secrets, and `--shared-secrets` supplies none. Or it cannot be read, or has only half of a CA.
+pub(crate) fn check_not_lost(plan: &SecretsPlan, previous: &Protections) -> anyhow::Result<()> {
+    let Some(previous_dir) = &previous.secrets_dir else {
+        return Ok(());
+    };
+    if plan.shared.is_some() {
+        return Ok(());
+    }
+    ensure!(
+        find_missing(&plan.dir, None)?.len() < SHARED_FILES.len(),
+        "{0} has no secrets, but this node last started with secrets in {previous_dir}. Correct --secrets-dir, or \
+         restore the files from your copy or from another node. To use a new CA and admin key instead, first run \
+         `bristlecone cert init --dir {0}`",
+        plan.dir.display()
     );
     Ok(())
 }

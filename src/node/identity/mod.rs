@@ -38,7 +38,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
 use bristlecone_proto::backup::StandbyState;
-use bristlecone_proto::record::{Keyring, NodeIdentity, Promise, Repair, RestoredData, SavedOwnership};
+use bristlecone_proto::record::{Keyring, NodeIdentity, Promise, Protections, Repair, RestoredData, SavedOwnership};
 use bristlecone_proto::{FeatureLevels, Message};
 use bristlecone_runtime::planted;
 use bristlecone_storage::log::{Log, is_log_file, sync_watermark_path};
@@ -173,6 +173,19 @@ impl DataDir {
         }
         self.check_feature_level(&identity, FeatureLevels::for_reading(identity.feature_level))?;
         Ok(Some(identity))
+    }
+
+    /// Reads the protections with which the member or standby in this directory last served clients. Any other
+    /// directory has none.
+    ///
+    /// # Errors
+    /// The identity or the standby's state is unreadable or corrupt.
+    pub fn protections(&self) -> anyhow::Result<Protections> {
+        let stored = match self.identity()? {
+            Some(identity) => identity.protections,
+            None => self.standby()?.and_then(|state| state.protections),
+        };
+        Ok(stored.unwrap_or_default())
     }
 
     /// Checks that a process with the `supported` feature levels may use the directory.

@@ -285,6 +285,10 @@ pub(crate) async fn persist_identity(
     log: &Log,
     startup: &mut Startup,
 ) -> anyhow::Result<()> {
+    if startup.is_new {
+        startup.identity.protections = Some(config.protections());
+    }
+
     let dir = env.data_dir(config)?;
     dir.record_start(log, &mut startup.identity).await?;
     if startup.creates_groups() {
@@ -292,6 +296,22 @@ pub(crate) async fn persist_identity(
     }
     dir.write_identity(&startup.identity)?;
     restored_start::finish(config, env).await
+}
+
+/// Stores the protections of this start in the identity, if they have changed. Call this just before serving clients.
+///
+/// # Errors
+/// The identity cannot be written.
+pub(crate) fn persist_protections(
+    config: &NodeConfig,
+    levels: &NodeLevels,
+    identity: &NodeIdentity,
+) -> anyhow::Result<()> {
+    let protections = Some(config.protections());
+    if identity.protections == protections {
+        return Ok(());
+    }
+    levels.change_identity(|stored| NodeIdentity { protections, ..stored })
 }
 
 /// Ensures that the node has a replica of the meta group. On its first start, a first member creates all of its groups

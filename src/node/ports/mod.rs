@@ -8,6 +8,7 @@
 
 pub(crate) mod exposure;
 mod guard;
+mod protections;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -264,8 +264,8 @@ impl ServerBuilder {
         })
     }
 
-    /// Allows listening on addresses that other machines can reach without TLS or authorization. TLS and authorization
-    /// stay on if they are configured.
+    /// Allows listening on addresses that other machines can reach without TLS or authorization, and restarting without
+    /// the TLS or authorization of the previous start. TLS and authorization stay on if they are configured.
     pub fn insecure(self) -> Self {
         self.with(|settings| settings.insecure = Some(true))
     }

@@ -530,7 +530,10 @@ impl Settings {
     /// A setting is missing or invalid, or conflicts with another one.
     pub fn into_config(self) -> anyhow::Result<NodeConfig> {
         ensure!(self.has_data_dir(), "--data-dir is required");
-        let config = self.with_secret_files()?.resolve()?;
+        let config = NodeConfig {
+            secrets_dir: self.secrets_dir.clone(),
+            ..self.with_secret_files()?.resolve()?
+        };
         config.check_exposure()?;
         Ok(config)
     }
@@ -618,6 +621,7 @@ impl Settings {
                 audit_log_bytes: self.audit_log_size.as_deref().map(audit_log_bytes).transpose()?,
                 ..Default::default()
             },
+            secrets_dir: None,
             backup_keys: self
                 .backup_key_file
                 .as_deref()

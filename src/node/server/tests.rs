@@ -21,7 +21,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Code;
 
-use super::{Error, Server, ServerInfo};
+use super::{Error, Server, ServerBuilder, ServerInfo};
 use crate::{NodeConfig, PeerTlsOptions, RequestedNamespace, Resources};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -319,6 +319,38 @@ async fn serves_tls_with_a_wrapped_claim_mapper_and_a_configuration_file() {
     assert_eq!(start(&admin_key, 1).await, Ok(()));
     assert_eq!(start("intruder", 1).await, Err(Code::PermissionDenied));
     assert_eq!(server.stop().await, Ok(()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn drops_its_authorization_only_in_a_successful_insecure_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = Server::builder()
+        .data_dir(dir.path())
+        .bootstrap()
+        .shards(1)
+        .listen("127.0.0.1:0");
+    let start_and_stop = async |builder: ServerBuilder| {
+        let server = builder.start()?;
+        let started = within(server.started()).await;
+        drop(server.stop().await);
+        started.map(drop)
+    };
+    let assert_refuses_to_open = async || {
+        let message = start_and_stop(open.clone()).await.unwrap_err().to_string();
+        assert!(message.contains("last started with authorization"), "{message}");
+    };
+
+    start_and_stop(open.clone()).await.unwrap();
+    start_and_stop(open.clone().wrap_claim_mapper(Guest)).await.unwrap();
+    assert_refuses_to_open().await;
+
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let failing = open.clone().internal_listen(taken.local_addr().unwrap().to_string());
+    start_and_stop(failing.insecure()).await.unwrap_err();
+    assert_refuses_to_open().await;
+
+    start_and_stop(open.clone().insecure()).await.unwrap();
+    start_and_stop(open.clone()).await.unwrap();
 }
 
 #[tokio::test]

@@ -546,6 +546,7 @@ async fn serve(node: Reachable, member: Identified, components: wiring::Componen
     }
     repair::remove_replacement(&env)?;
     standby::finish(&config, &env)?;
+    bootstrap::persist_protections(&config, &levels, &identity)?;
 
     if let Some(uri) = backup.setting() {
         let setting = BackupSetting {

@@ -249,7 +249,7 @@ impl Standby {
         .into())
     }
 
-    /// Finds the point that the rows are at, after any crash.
+    /// Finds the point that the rows are at, after any crash, and saves the state with which the node starts to serve.
     async fn recover(&self) -> anyhow::Result<()> {
         let mut stored = self.read(|state| state.stored.clone());
         self.env.vfs.create_dir_all(&self.journal.dir)?;
@@ -268,6 +268,7 @@ impl Standby {
             stored.source_cluster_id.clone_from(&content.cluster_id);
         }
         stored.committed.take_if(|promotion| promotion.point != point);
+        stored.protections = Some(self.config.protections());
         self.update(|state| state.report.point = point);
         self.save(stored).await
     }
