@@ -86,10 +86,11 @@ timeout 60 bristlecone start 2>&1 || echo "exit code $?"
 timeout 60 bristlecone start-dev --db-filename trial/n1 2>&1 || true
 # A start that fails must not turn anything off. This machine does not have that address.
 timeout 60 bristlecone start --insecure --listen 192.0.2.1:7233 2>&1 || true
-touch empty.toml; bristlecone config validate empty.toml 2>&1 || true
+bristlecone config validate 2>&1 || true
 
 timeout 60 bristlecone start --secrets-dir trial/mistyped 2>&1 || true
-bristlecone config validate empty.toml --secrets-dir trial/mistyped 2>&1 || true
+bristlecone config validate --secrets-dir trial/mistyped 2>&1 || true
+bristlecone config validate --secrets-dir trial/secrets
 test ! -e trial/mistyped
 bristlecone cert init --dir trial/new >/dev/null
 bristlecone start --secrets-dir trial/new >trial/n1.log 2>&1 &
@@ -98,13 +99,13 @@ kill -9 $!; wait
 
 bristlecone start --insecure >trial/n1.log 2>&1 &
 until bristlecone auth whoami 2>/dev/null; do kill -0 $!; sleep 0.2; done
-bristlecone config validate empty.toml
+bristlecone config validate
 """
     output = shell(commands(QUICK_START, "1. Get the binary", "2. Start a node") + restarts)
     refusals = re.findall(r"last started with TLS and authorization, .* --secrets-dir \S+/trial/secrets\.", output)
     assert len(refusals) == 3 and "exit code 1" in output, output
     assert "cannot listen on 192.0.2.1" in output
-    assert len(re.findall(r"trial/mistyped has no secrets, .* secrets in \S+/trial/secrets\.", output)) == 2, output
+    assert len(re.findall(r"trial/mistyped does not have ca.key, .* secrets in \S+/trial/secrets\.", output)) == 2, output
     assert "this node does not check credentials" in output
 
 

@@ -163,6 +163,7 @@ def test_a_standby_does_not_restart_without_its_protections(sites):
     (standby.data_dir(1) / "local.toml").unlink()
 
     standby.is_secured = False
+    standby.extra_flags["join-token-file"] = standby.certs / "join-token"
     refusal = standby.run(*standby.command(1), variables={}, succeeds=False)
     assert "last started with TLS and authorization" in refusal
     assert f"--admin-key-file {standby.certs}/admin-key" in refusal

@@ -188,6 +188,10 @@ fn check(args: Args) -> Report {
             problem,
         }));
     }
+    // The flags have been compared with that directory's previous start.
+    if report.checked.is_empty() && flags.has_data_dir() {
+        report.add(COMMAND_LINE.into(), Vec::new());
+    }
     report
 }
 

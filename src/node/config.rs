@@ -27,6 +27,13 @@ use crate::peer_tls::PeerTlsOptions;
 pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(30);
 /// The most nodes that can create a cluster together. More can join later.
 pub const FIRST_MEMBERS_MAX: usize = 64;
+/// The file of a secrets directory that has the admin key.
+pub const ADMIN_KEY_FILE: &str = "admin-key";
+/// The file of a secrets directory that has the join token.
+pub const JOIN_TOKEN_FILE: &str = "join-token";
+/// The certificate and key of a node with a secrets directory. This file is in the data directory, because nodes can
+/// share a secrets directory.
+pub(crate) const CERTIFICATE_FILE: &str = "server.pem";
 
 /// Settings of one node.
 #[derive(Debug, Clone)]

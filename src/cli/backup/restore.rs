@@ -321,8 +321,11 @@ impl Args {
             false => "Restart all workers",
         };
         let command = if self.clone { "resume" } else { "take-over" };
+        let security = "Backups have no settings for TLS or authorization, so give each node its usual ones, such as \
+                        --secrets-dir.";
+        lines.push(format!("\nNext:\n  1. {start}\n     {security}"));
         lines.push(format!(
-            "\nNext:\n  1. {start}\n  2. {precaution}, and end the hold:\n     bristlecone cluster {command}"
+            "  2. {precaution}, and end the hold:\n     bristlecone cluster {command}"
         ));
         lines.join("\n")
     }

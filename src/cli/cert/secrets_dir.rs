@@ -18,7 +18,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bristlecone_base::config_file::read_file;
 use bristlecone_base::tls::reload::Files;
 use bristlecone_base::tls::{CertificateInfo, unix_now};
-use bristlecone_node::server::secrets_dir::{ADMIN_KEY_FILE, JOIN_TOKEN_FILE, SecretsPlan};
+use bristlecone_node::config::{ADMIN_KEY_FILE, JOIN_TOKEN_FILE};
+use bristlecone_node::server::secrets_dir::SecretsPlan;
 use bristlecone_proto::record::Protections;
 use bristlecone_storage::vfs::{RealVfs, Vfs};
 
@@ -123,24 +124,29 @@ pub(crate) fn set_aside_if_foreign(plan: &SecretsPlan) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that [`prepare`] would not generate all secrets again for a node that already had a secrets directory. Its
-/// clients would no longer trust the node, and the admin key of its cluster would no longer work there.
+/// Checks that a node which last started with a secrets directory has not lost the files that it must not replace.
+///
+/// A new CA would lock out all clients. The secrets of an invitation may be out of date, so they could bring back an
+/// admin key that has been revoked.
 ///
 /// # Errors
-/// The directory has no secrets, and `--shared-secrets` supplies none. Or it cannot be read, or has only half of a CA.
+/// The CA is missing, or a missing file would be taken from `--shared-secrets`. Or the directory cannot be read.
 pub(crate) fn check_not_lost(plan: &SecretsPlan, previous: &Protections) -> anyhow::Result<()> {
     let Some(previous_dir) = &previous.secrets_dir else {
         return Ok(());
     };
-    if plan.shared.is_some() {
-        return Ok(());
-    }
+    let missing = list_missing(&plan.dir)?;
+    let is_lost = match plan.shared {
+        Some(_) => !missing.is_empty(),
+        None => missing.contains(&CA_FILE),
+    };
     ensure!(
-        find_missing(&plan.dir, None)?.len() < SHARED_FILES.len(),
-        "{0} has no secrets, but this node last started with secrets in {previous_dir}. Correct --secrets-dir, or \
-         restore the files from your copy or from another node. To use a new CA and admin key instead, first run \
-         `bristlecone cert init --dir {0}`",
-        plan.dir.display()
+        !is_lost,
+        "{} does not have {}, but this node last started with the secrets in {previous_dir}. Correct --secrets-dir, \
+         or restore the files from your copy or from another node. If they are lost, create new ones in an empty \
+         directory with `bristlecone cert init --dir DIR`, and give them to all nodes and clients",
+        plan.dir.display(),
+        missing.join(", ")
     );
     Ok(())
 }
@@ -217,16 +223,7 @@ fn create_missing(dir: &Path, shared: Option<&Secrets>) -> anyhow::Result<Vec<&'
 
 /// Returns the names of the files to create, and fails if only half of the CA is left.
 fn find_missing(dir: &Path, shared: Option<&Secrets>) -> anyhow::Result<Vec<&'static str>> {
-    let mut missing = Vec::new();
-    for name in SHARED_FILES {
-        let path = dir.join(name);
-        match path.symlink_metadata() {
-            Ok(_) => {}
-            Err(error) if error.kind() == ErrorKind::NotFound => missing.push(name),
-            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
-        }
-    }
-
+    let mut missing = list_missing(dir)?;
     if missing.contains(&CA_FILE) {
         // A key without a certificate is left from an interrupted start. No client can have trusted it.
         if !missing.contains(&CA_KEY_FILE) {
@@ -239,6 +236,19 @@ fn find_missing(dir: &Path, shared: Option<&Secrets>) -> anyhow::Result<Vec<&'st
         }
     } else {
         check_ca(dir, &missing, shared)?;
+    }
+    Ok(missing)
+}
+
+fn list_missing(dir: &Path) -> anyhow::Result<Vec<&'static str>> {
+    let mut missing = Vec::new();
+    for name in SHARED_FILES {
+        let path = dir.join(name);
+        match path.symlink_metadata() {
+            Ok(_) => {}
+            Err(error) if error.kind() == ErrorKind::NotFound => missing.push(name),
+            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
+        }
     }
     Ok(missing)
 }
@@ -256,8 +266,8 @@ fn check_ca(dir: &Path, missing: &[&str], shared: Option<&Secrets>) -> anyhow::R
     };
     ensure!(
         shared.get(CA_FILE) == Some(&read(&dir.join(CA_FILE))?),
-        "{} has another CA than --shared-secrets, so this node may have created a cluster of its own. To join, move \
-         that directory and the data directory away. If you have replaced the CA, remove --shared-secrets",
+        "{} has another CA than --shared-secrets. If you have replaced the CA, remove --shared-secrets. Otherwise \
+         this node may have created a cluster of its own: to join, move that directory and the data directory away",
         dir.display()
     );
     Ok(())
@@ -343,6 +353,40 @@ mod tests {
 
         let error = start(second.path(), Some(&shared[..100])).unwrap_err();
         assert!(error.to_string().contains("copy the whole line"), "{error}");
+    }
+
+    #[test]
+    fn a_member_neither_replaces_its_ca_nor_goes_back_to_its_invitation() {
+        let member = Protections {
+            secrets_dir: Some("/previous".to_string()),
+            ..Protections::default()
+        };
+        // The missing files, and whether the member starts without and with an invitation.
+        let cases: [(&[&str], bool, bool); 5] = [
+            (&[], true, true),
+            (&[ADMIN_KEY_FILE], true, false),
+            (&[JOIN_TOKEN_FILE], true, false),
+            (&[CA_KEY_FILE, CA_FILE], false, false),
+            (&SHARED_FILES, false, false),
+        ];
+        for (missing, starts_alone, starts_invited) in cases {
+            let dir = tempfile::tempdir().unwrap();
+            let invitation = start(dir.path(), None).unwrap();
+            for name in missing {
+                fs::remove_file(dir.path().join(name)).unwrap();
+            }
+
+            for (shared, starts) in [(None, starts_alone), (Some(invitation), starts_invited)] {
+                let plan = SecretsPlan {
+                    dir: dir.path().to_path_buf(),
+                    shared,
+                    certificate: None,
+                    hosts: Vec::new(),
+                };
+                assert_eq!(check_not_lost(&plan, &member).is_ok(), starts, "{missing:?}");
+                check_not_lost(&plan, &Protections::default()).unwrap();
+            }
+        }
     }
 
     #[test]

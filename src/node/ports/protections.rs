@@ -10,11 +10,13 @@
 
 use std::path::{self, Path};
 
-use anyhow::ensure;
+use anyhow::bail;
+use bristlecone_base::shell::quoted;
 use bristlecone_base::tls::ClientAuth;
 use bristlecone_proto::record::Protections;
 
 use crate::NodeConfig;
+use crate::config::{ADMIN_KEY_FILE, CERTIFICATE_FILE};
 
 impl NodeConfig {
     /// Checks that these settings keep the protections of the `previous` start, unless `insecure` is set.
@@ -34,18 +36,23 @@ impl NodeConfig {
         if previous.requires_client_certificates && !next.requires_client_certificates && !next.has_authorization {
             lost.push("required client certificates");
         }
-
-        let mut previous_settings = "its previous settings".to_string();
-        if !previous.flags.is_empty() {
-            previous_settings += &format!(", including {}", previous.flags.join(" "));
+        if self.insecure || lost.is_empty() {
+            return Ok(());
         }
-        ensure!(
-            self.insecure || lost.is_empty(),
-            "this node last started with {}, which these settings would turn off. Start it with {previous_settings}. \
-             To open the cluster's data to everybody who can reach this node, pass --insecure",
+
+        let mut remedy = match previous.secrets_dir {
+            // `start-dev` and embedded servers do not have that setting.
+            Some(_) => "Run `bristlecone start` with its previous settings".to_string(),
+            None => "Start it with its previous settings".to_string(),
+        };
+        if !previous.flags.is_empty() {
+            remedy += &format!(", including {}", previous.flags.join(" "));
+        }
+        bail!(
+            "this node last started with {}, which these settings would turn off. {remedy}. To open the cluster's \
+             data to everybody who can reach this node, pass --insecure",
             lost.join(" and ")
-        );
-        Ok(())
+        )
     }
 
     /// Describes how these settings protect the API port.
@@ -66,28 +73,34 @@ impl NodeConfig {
         tls.client_ca.is_some() && tls.client_auth == ClientAuth::Required
     }
 
-    /// Returns flags that are enough to pass [`Self::check_protections_kept`] after a start with these settings.
+    /// Returns the flags that turn the protections on, except for those that `--secrets-dir` implies.
     fn protecting_flags(&self) -> Vec<String> {
+        let flag = |name: &str, path: &Path| format!("--{name} {}", quoted(absolute(path)));
+        let mut flags = Vec::new();
+        let mut implied = Vec::new();
         if let Some(dir) = &self.secrets_dir {
-            return vec![format!("--secrets-dir {}", absolute(dir))];
+            flags.push(flag("secrets-dir", dir));
+            implied.push(dir.join(ADMIN_KEY_FILE));
+            implied.extend(self.data_dir.as_ref().map(|dir| dir.join(CERTIFICATE_FILE)));
         }
 
-        let mut flags = Vec::new();
-        if let Some(tls) = &self.tls {
-            flags.push(format!("--tls-cert {}", absolute(&tls.cert)));
-            flags.push(format!("--tls-key {}", absolute(&tls.key)));
-            if let Some(ca) = &tls.client_ca {
-                flags.push(format!("--tls-client-ca {}", absolute(ca)));
+        let tls = self.tls.as_ref();
+        let files = [
+            ("admin-key-file", self.auth.admin_key_file.as_ref()),
+            ("auth-config", self.auth.config.as_ref()),
+            ("tls-cert", tls.map(|tls| &tls.cert)),
+            ("tls-key", tls.map(|tls| &tls.key)),
+            ("tls-client-ca", tls.and_then(|tls| tls.client_ca.as_ref())),
+        ];
+        for (name, path) in files {
+            if let Some(path) = path
+                && !implied.contains(path)
+            {
+                flags.push(flag(name, path));
             }
         }
         if self.requires_client_certificates() {
             flags.push("--tls-client-auth required".to_string());
-        }
-        if let Some(file) = &self.auth.admin_key_file {
-            flags.push(format!("--admin-key-file {}", absolute(file)));
-        }
-        if let Some(file) = &self.auth.config {
-            flags.push(format!("--auth-config {}", absolute(file)));
         }
         flags
     }
@@ -134,6 +147,12 @@ mod tests {
             (secrets, "", "TLS and authorization", "--secrets-dir /s"),
             (secrets, tls, "authorization", "--secrets-dir /s"),
             (secrets, admin_key, "TLS", "--secrets-dir /s"),
+            (
+                "secrets-dir = '/my s'\nauth-config = '/a'",
+                admin_key,
+                "TLS",
+                "--secrets-dir '/my s' --auth-config /a",
+            ),
             (tls, "", "TLS", "--tls-cert /c --tls-key /k"),
             (admin_key, "", "authorization", "--admin-key-file /a"),
             ("auth-config = '/a'", "", "authorization", "--auth-config /a"),

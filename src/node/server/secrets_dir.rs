@@ -6,13 +6,7 @@ use std::path::PathBuf;
 use anyhow::ensure;
 
 use super::settings::Settings;
-
-/// The file of a secrets directory that has the admin key.
-pub const ADMIN_KEY_FILE: &str = "admin-key";
-/// The file of a secrets directory that has the join token.
-pub const JOIN_TOKEN_FILE: &str = "join-token";
-/// The node's certificate and its key. This file is in the data directory, because nodes can share a secrets directory.
-const CERTIFICATE_FILE: &str = "server.pem";
+use crate::config::{ADMIN_KEY_FILE, CERTIFICATE_FILE, JOIN_TOKEN_FILE};
 
 /// What must exist before a node with `--secrets-dir` starts.
 pub struct SecretsPlan {
