@@ -105,7 +105,8 @@ bristlecone config validate
     refusals = re.findall(r"last started with TLS and authorization, .* --secrets-dir \S+/trial/secrets\.", output)
     assert len(refusals) == 3 and "exit code 1" in output, output
     assert "cannot listen on 192.0.2.1" in output
-    assert len(re.findall(r"trial/mistyped does not have ca.key, .* secrets in \S+/trial/secrets\.", output)) == 2, output
+    typos = re.findall(r"trial/mistyped does not have ca.key, .* secrets in \S+/trial/secrets\.", output)
+    assert len(typos) == 2, output
     assert "this node does not check credentials" in output
 
 
