@@ -1,5 +1,5 @@
-// Runs an activity that heartbeats until it is canceled, or until standard input is closed. It has a worker on each of
-// two task queues: `default` has the SDK's default options, and `advised` has those of docs/operate/standby.md.
+// Runs activities that heartbeat until they are canceled, or until standard input is closed. There is a worker on each
+// of two task queues: `default` has the SDK's default options, and `advised` has those of docs/operate/standby.md.
 import { Context } from '@temporalio/activity';
 import { NativeConnection, Worker } from '@temporalio/worker';
 

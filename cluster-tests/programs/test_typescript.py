@@ -1,14 +1,18 @@
 """The TypeScript SDK: docs/examples/typescript, compiled in advance, the server's npm package, and heartbeats."""
 
+import itertools
 import platform
 import shutil
 import subprocess
+from functools import partial
 from pathlib import Path
 
 from harness import PROGRAM, ROOT, TOOLS, Cluster, Endpoint, Process, eventually, free_port, is_listening
 
 EXAMPLE = TOOLS / "typescript"
 TSC = EXAMPLE / "node_modules/.bin/tsc", *"--strict --skipLibCheck --target es2022 --module node16 --types node".split()
+# The SDK's retries have jitter, so with its default options it cancels only about half of the activities.
+ACTIVITIES_PER_QUEUE = 25
 
 
 class Offline(Endpoint):
@@ -30,11 +34,13 @@ def test_the_standby_pages_heartbeat_interval_keeps_an_activity_running_while_wr
         cluster.cli("backup", "schedule", f"--to={(tmp_path / 'backups').as_uri()}", "--continuous")
         command = ["node", tmp_path / "heartbeats.js", cluster.address()]
         with Process(command, tmp_path / "worker.log", stdin=subprocess.PIPE) as worker:
-            for queue in "advised", "default":
-                activity = {"activityId": queue, "activityType": {"name": "haul"}, "taskQueue": {"name": queue}}
+            for queue, number in itertools.product(["advised", "default"], range(ACTIVITIES_PER_QUEUE)):
+                id = f"{queue}-{number}"
+                activity = {"activityId": id, "activityType": {"name": "haul"}, "taskQueue": {"name": queue}}
                 timeouts = {"startToCloseTimeout": "600s", "heartbeatTimeout": "15s"}
-                cluster.rpc("StartActivityExecution", namespace="default", requestId=queue, **activity, **timeouts)
-                worker.wait_until(lambda line=f"{queue} started": line in worker.output(), "the activity to start")
+                cluster.rpc("StartActivityExecution", namespace="default", requestId=id, **activity, **timeouts)
+            total = 2 * ACTIVITIES_PER_QUEUE
+            worker.wait_until(lambda: worker.output().count(" started\n") == total, "the activities to start")
 
             # This is the state of a primary during a switchover.
             cluster.cli("cluster", "hold", "--final")
@@ -42,11 +48,13 @@ def test_the_standby_pages_heartbeat_interval_keeps_an_activity_running_while_wr
             cluster.cli("cluster", "resume")
             worker.stdin.close()
 
-            def completed():
-                info = cluster.rpc("DescribeActivityExecution", namespace="default", activityId="advised")["info"]
+            def completed(id):
+                info = cluster.rpc("DescribeActivityExecution", namespace="default", activityId=id)["info"]
                 return info["status"] == "ACTIVITY_EXECUTION_STATUS_COMPLETED" and info
 
-            assert eventually(completed, "the activity to complete")["attempt"] == 1
+            for number in range(ACTIVITIES_PER_QUEUE):
+                info = eventually(partial(completed, f"advised-{number}"), "the activity to complete")
+                assert info["attempt"] == 1
             assert "advised was canceled" not in worker.output()
 
 
