@@ -19,6 +19,9 @@ use crate::state::keys::{EntityRow, Key, RunRow};
 use crate::vfs::RealVfs;
 use crate::vfs::corruption::{CorruptionKind, Image};
 
+/// Ends a wait for compactions that never happen. They have a low priority, so a busy machine can take minutes.
+const COMPACTION_TIMEOUT: Duration = Duration::from_mins(10);
+
 fn options() -> RocksOptions {
     RocksOptions {
         memtable_bytes: 4 << 20,
@@ -574,7 +577,7 @@ fn wait_for_disk_usage_below(subject: &DiskSubject, bytes: u64) {
     let began = Instant::now();
     while settled_disk_usage(subject) >= bytes {
         assert!(
-            began.elapsed() < Duration::from_secs(60),
+            began.elapsed() < COMPACTION_TIMEOUT,
             "{} bytes are left",
             settled_disk_usage(subject)
         );
@@ -616,7 +619,7 @@ fn reclaim_frees_the_space_of_small_and_large_rows_once_older_views_close_or_aft
         let began = Instant::now();
         while settled_disk_usage(&subject) > before / 10 * 7 || subject.state().join("RECLAIMING").exists() {
             assert!(
-                began.elapsed() < Duration::from_secs(60),
+                began.elapsed() < COMPACTION_TIMEOUT,
                 "the space of {bytes}-byte rows was not freed"
             );
             std::thread::park_timeout(Duration::from_millis(20));

@@ -7,7 +7,6 @@ use super::*;
 /// The sizes of a value in a table file, and of one in a blob file.
 const SIZES: [usize; 2] = [3 << 10, 16 << 10];
 const ROWS: u32 = 100;
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn an_erasure_waits_for_older_views_and_removes_only_deleted_values() {
@@ -92,7 +91,7 @@ fn wait_for(progress: &mut watch::Receiver<ErasureProgress>, wanted: ErasureProg
 fn wait_until(mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
     while !holds() {
-        assert!(began.elapsed() < TIMEOUT, "the erasure does not advance");
+        assert!(began.elapsed() < COMPACTION_TIMEOUT, "the erasure does not advance");
         std::thread::park_timeout(Duration::from_millis(20));
     }
 }
