@@ -573,16 +573,19 @@ fn settled_disk_usage(subject: &DiskSubject) -> u64 {
     subject.store().usage().expect("the store is running").disk
 }
 
-fn wait_for_disk_usage_below(subject: &DiskSubject, bytes: u64) {
+/// Polls until background compactions have made `holds` true. `failure` is the message after a timeout.
+fn wait_until(failure: &str, mut holds: impl FnMut() -> bool) {
     let began = Instant::now();
-    while settled_disk_usage(subject) >= bytes {
-        assert!(
-            began.elapsed() < COMPACTION_TIMEOUT,
-            "{} bytes are left",
-            settled_disk_usage(subject)
-        );
+    while !holds() {
+        assert!(began.elapsed() < COMPACTION_TIMEOUT, "{failure}");
         std::thread::park_timeout(Duration::from_millis(20));
     }
+}
+
+fn wait_for_disk_usage_below(subject: &DiskSubject, bytes: u64) {
+    wait_until(&format!("{bytes} bytes or more are left"), || {
+        settled_disk_usage(subject) < bytes
+    });
 }
 
 /// As on a node that gives up one of three shards, every file has rows both inside and outside the range.
@@ -616,14 +619,9 @@ fn reclaim_frees_the_space_of_small_and_large_rows_once_older_views_close_or_aft
             drop(view);
         }
         let store = subject.store();
-        let began = Instant::now();
-        while settled_disk_usage(&subject) > before / 10 * 7 || subject.state().join("RECLAIMING").exists() {
-            assert!(
-                began.elapsed() < COMPACTION_TIMEOUT,
-                "the space of {bytes}-byte rows was not freed"
-            );
-            std::thread::park_timeout(Duration::from_millis(20));
-        }
+        wait_until(&format!("the space of {bytes}-byte rows was not freed"), || {
+            settled_disk_usage(&subject) <= before / 10 * 7 && !subject.state().join("RECLAIMING").exists()
+        });
         assert!(kept.len() == count as usize / 3 * 2 && rows(store).expect("nothing is corrupt") == kept);
     }
 }

@@ -37,7 +37,7 @@ fn an_idle_store_erases_itself_after_the_interval() {
     let long_ago = SystemTime::now() - ERASURE_INTERVAL;
     crate::state::rocks::erasure::record(&subject.state(), long_ago).expect("the time is recorded");
     subject.open();
-    wait_until(|| {
+    wait_until("no erasure has finished", || {
         let began = crate::state::rocks::erasure::last_began(&subject.state());
         began.elapsed().is_ok_and(|age| age < ERASURE_INTERVAL / 2)
     });
@@ -85,13 +85,7 @@ fn deleted_values_on_disk(subject: &DiskSubject) -> usize {
 }
 
 fn wait_for(progress: &mut watch::Receiver<ErasureProgress>, wanted: ErasureProgress) {
-    wait_until(|| *progress.borrow_and_update() == wanted);
-}
-
-fn wait_until(mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < COMPACTION_TIMEOUT, "the erasure does not advance");
-        std::thread::park_timeout(Duration::from_millis(20));
-    }
+    wait_until("the erasure does not advance", || {
+        *progress.borrow_and_update() == wanted
+    });
 }
