@@ -218,9 +218,7 @@ class Bank:
 
     async def replay(self, workflow_id: str, run_id: str) -> None:
         history = await self.client.get_workflow_handle(workflow_id, run_id=run_id).fetch_history()
-        # The SDK's replayer hangs on a run that still waits for its first workflow task.
-        if len(history.events) > 1:
-            await self.replayer.replay_workflow(history)
+        await self.replayer.replay_workflow(history)
 
     async def stop(self) -> None:
         self.is_stopped = True

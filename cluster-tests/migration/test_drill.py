@@ -13,6 +13,7 @@ import sys
 import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import datetime
+from functools import partial
 from itertools import takewhile
 from pathlib import Path
 
@@ -49,7 +50,10 @@ class Application:
         raise AssertionError(f"no reply to {words}: {self.last_words()}")
 
     def last_words(self):
-        return self.log.read_text()[-3000:]
+        """Returns the end of the log. Its last line comes first, because a test run's summary shows only the start."""
+        text = self.log.read_text()[-3000:].rstrip()
+        last_line = text.rpartition("\n")[2]
+        return f"{last_line}\nThe end of the log:\n{text}"
 
 
 @asynccontextmanager
@@ -212,7 +216,7 @@ async def drill(directory, *, release=None, is_behind_nginx=False):
         client = await target.connect(namespace)
         await asyncio.gather(*(check_fees(client, name, each, moved_back) for name, each in applications.items()))
         runs = [run async for run in client.list_workflows()]
-        await asyncio.gather(*(replay(each, name, runs) for name, each in applications.items()))
+        await asyncio.gather(*(replay(client, each, name, runs) for name, each in applications.items()))
         # The namespace has another id now, and so do some of the events.
         for (workflow_id, run_id), before in moved.items():
             assert (await events_of(client, workflow_id, run_id))[: len(before)] == before, workflow_id
@@ -284,28 +288,51 @@ async def compare_histories(source, here, cutover_began):
 
 
 async def check_fees(client, name, application, moved_back):
-    """Checks that every scheduled time has moved its money exactly once, on both servers."""
+    """Checks that every scheduled time has moved its money exactly once, on both servers.
 
-    async def scheduled_times():
-        balance, *fees = await application.do("fees")
-        times = sorted(datetime.fromisoformat(fee.split("-fee-")[1].replace("Z", "+00:00")).timestamp() for fee in fees)
-        return int(balance), [int(each) for each in times]
+    Afterwards the schedule is paused and all fees are closed, so nothing signals the remaining workflows.
+    """
+    schedule = client.get_schedule_handle(f"{name}-fees")
+
+    def scheduled_times(fees):
+        times = (datetime.fromisoformat(fee.split("-fee-")[1]) for fee in fees)
+        return sorted(int(each.timestamp()) for each in times)
 
     async def has_run_since_the_export():
-        return (await scheduled_times())[1][-1] > moved_back
+        _, *fees = await application.do("fees")
+        return any(scheduled > moved_back for scheduled in scheduled_times(fees))
 
-    async def is_settled():
-        balance, times = await scheduled_times()
-        assert times == list(range(times[0], times[-1] + 1, FEE_INTERVAL_SECONDS)) and balance == -len(times), times
-        return True
+    async def all_fees_once_paid():
+        description = await schedule.describe()
+        assert description.schedule.state.paused and description.raw_description.info.buffer_size == 0
+        last_action = max(action.scheduled_at for action in description.info.recent_actions)
+
+        balance, *fees = await application.do("fees")
+        times = scheduled_times(fees)
+        # The ledger alone cannot tell: a fee that started just before the pause is not in it yet.
+        assert times == list(range(times[0], int(last_action.timestamp()) + 1, FEE_INTERVAL_SECONDS)), last_action
+        assert int(balance) == -len(times), times
+        return fees
 
     await until(has_run_since_the_export, "the schedule to run in Temporal")
-    await client.get_schedule_handle(f"{name}-fees").pause()
-    await until(is_settled, "the fees to be paid")
+    await schedule.pause()
+    for fee in await until(all_fees_once_paid, "the fees to be paid"):
+        await asyncio.wait_for(client.get_workflow_handle(fee).result(), TIMEOUT)
 
 
-async def replay(application, task_queue, runs):
+async def replay(client, application, task_queue, runs):
+    """Replays each run once it is idle. The SDKs' replayers fail or hang on a run that has an unfinished task."""
+    calls = Calls(client)
+
+    async def is_idle(run):
+        description = await calls.describe(run.id, run.run_id)
+        if description.workflow_execution_info.HasField("close_time"):
+            return True
+        events = await calls.events(run.id, run.run_id)
+        return events[-1].HasField("workflow_task_completed_event_attributes")
+
     own = [run for run in runs if run.task_queue == task_queue]
     assert own
     for run in own:
+        await until(partial(is_idle, run), f"{run.id} to finish its workflow task")
         await application.do("replay", run.id, run.run_id)
