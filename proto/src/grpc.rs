@@ -3,6 +3,8 @@
 //! A client that tonic generates compiles a separate copy of tonic's call path for each method, which slows the build.
 //! Our clients encode the request to bytes first, so that all methods share one copy.
 
+use std::error::Error;
+use std::iter;
 use std::marker::PhantomData;
 use std::pin::Pin;
 
@@ -17,12 +19,19 @@ use tonic::{IntoRequest, Request, Response, Status};
 
 use crate::Message;
 
+/// How often a request is sent while closing connections reject it. The second attempt may still get the connection of
+/// the first.
+const SEND_ATTEMPTS: u32 = 3;
+
 /// The future of [`Transport::unary`].
 pub type Call<'a> = Pin<Box<dyn Future<Output = Result<Response<Bytes>, Status>> + Send + 'a>>;
 
 /// A connection that clients can use, such as a [`Channel`].
 pub trait Transport: Sized {
     /// Calls the method at `path` with an encoded request, and returns the encoded response.
+    ///
+    /// If the connection closes before the server has accepted the request, the request is sent on a new one. That is
+    /// safe for every call. Other gRPC libraries call it a transparent retry, but tonic does not have it.
     fn unary<'a>(grpc: &'a mut Grpc<Self>, path: &'static str, request: Request<Bytes>) -> Call<'a>;
 }
 
@@ -33,12 +42,33 @@ where
 {
     fn unary<'a>(grpc: &'a mut Grpc<Self>, path: &'static str, request: Request<Bytes>) -> Call<'a> {
         Box::pin(async move {
-            grpc.ready()
-                .await
-                .map_err(|error| Status::unknown(format!("Service was not ready: {}", error.into())))?;
-            grpc.unary(request, PathAndQuery::from_static(path), RawCodec).await
+            let (metadata, extensions, message) = request.into_parts();
+            let mut attempt = 1;
+            loop {
+                grpc.ready()
+                    .await
+                    .map_err(|error| Status::unknown(format!("Service was not ready: {}", error.into())))?;
+                let request = Request::from_parts(metadata.clone(), extensions.clone(), message.clone());
+                match grpc.unary(request, PathAndQuery::from_static(path), RawCodec).await {
+                    Err(status) if was_not_accepted(&status) && attempt < SEND_ATTEMPTS => attempt += 1,
+                    outcome => return outcome,
+                }
+            }
         })
     }
+}
+
+/// Returns whether a call failed because its connection closed, and the server has certainly not processed it.
+fn was_not_accepted(status: &Status) -> bool {
+    iter::successors(status.source(), |&error| error.source()).any(|error| {
+        // Hyper cancels only requests that it has not sent.
+        let was_not_sent = error.downcast_ref().is_some_and(hyper::Error::is_canceled);
+        // A server's GOAWAY fails only the streams that it has not accepted. See RFC 9113, section 8.7.
+        let was_refused = error
+            .downcast_ref::<h2::Error>()
+            .is_some_and(|error| error.is_go_away() && error.is_remote());
+        was_not_sent || was_refused
+    })
 }
 
 macro_rules! client {
@@ -198,9 +228,9 @@ pub fn is_transient(status: &Status) -> bool {
 }
 
 /// Returns whether the server was unavailable or its connection failed. The client reports the latter under various
-/// codes, such as `INTERNAL` for a call that raced with a GOAWAY, but the status then always has a source error.
+/// codes, such as `INTERNAL` or `UNKNOWN`, but the status then always has a source error.
 pub fn is_unavailable(status: &Status) -> bool {
-    status.code() == tonic::Code::Unavailable || std::error::Error::source(status).is_some()
+    status.code() == tonic::Code::Unavailable || status.source().is_some()
 }
 
 /// Returns whether a message exceeded the size limit of the client, the server or a proxy. Go's gRPC library reports
