@@ -150,6 +150,15 @@ class Shop:
         for id in ids:
             await self.client.start_workflow(kind, id=id, task_queue=QUEUE, priority=priority, **options)
 
+    async def begin(self, *ids, **options):
+        """Starts workflows for which a permit is free, and waits until each has it.
+
+        A free permit goes to the run that reaches the broker first, so a later run could overtake these otherwise.
+        """
+        for id in ids:
+            await self.start(id, **options)
+            await until(functools.partial(self.has_had_a_task, id))
+
     def __getitem__(self, id):
         return self.client.get_workflow_handle(id)
 
@@ -176,9 +185,10 @@ class Shop:
                 return "TemporalWaitsForLimit" in run.search_attributes
 
             found = [sorted(run.id for run in runs if waits(run) == flag) for flag in (False, True)]
-            return found == [sorted(running.split()), sorted(waiting.split())]
+            assert found == [sorted(running.split()), sorted(waiting.split())], found
+            return True
 
-        await until(is_reached)
+        await until(is_reached, retry_on=AssertionError)
         for id in running.split():
             assert await self[id].query("state") == "begun"
 
@@ -206,7 +216,8 @@ async def failure_of(handle):
 
 async def test_starts_wait_in_order_and_every_ending_frees_a_permit(shop):
     await shop.set("--type=Export", "--max=1")
-    await shop.start(*"abcdefg", request_eager_start=True)
+    await shop.begin("a", request_eager_start=True)
+    await shop.start(*"bcdefg", request_eager_start=True)
     await shop.start("unlimited", kind="Report")
     await shop.expect("a unlimited", "b c d e f g")
     assert await shop.are_waiting("b c d e f g")
@@ -310,13 +321,15 @@ async def test_runs_that_began_earlier_are_counted_and_never_interrupted(shop):
 async def test_the_limits_of_a_type_and_of_a_key_both_apply_and_block_nobody_else(shop):
     await shop.set("--all-types", "--per-key=1", "--key=big=2")
     await shop.set("--type=Export", "--max=2")
-    await shop.start("a1", "a2", key="a")
-    await shop.start("b1", key="b")
+    await shop.begin("a1", key="a")
+    await shop.start("a2", key="a")
+    await shop.begin("b1", key="b")
     await shop.start("c1", key="c")
     await shop.expect("a1 b1", "a2 c1")
     # A run that waits for its type holds no permit of its key.
     await shop.start("c2", kind="Report", key="c")
-    await shop.start("big1", "big2", "big3", kind="Report", key="big")
+    await shop.begin("big1", "big2", kind="Report", key="big")
+    await shop.start("big3", kind="Report", key="big")
     await shop.expect("a1 b1 c2 big1 big2", "a2 c1 big3")
     await shop.end("b1")
     await shop.start("d1", key="d")
@@ -332,7 +345,7 @@ async def test_the_limits_of_a_type_and_of_a_key_both_apply_and_block_nobody_els
 
 async def test_urgent_runs_go_first_and_fairness_keys_take_turns(shop):
     await shop.set("--type=Export", "--max=1")
-    await shop.start("first")
+    await shop.begin("first")
     await shop.start("a1", "a2", "a3", key="a")
     await shop.start("b1", key="b")
     await shop.start("urgent", priority=1)
@@ -400,7 +413,7 @@ async def test_children_wait_for_the_limit_of_their_type(shop):
 
 async def test_continuing_and_resetting_keep_a_permit_but_a_retry_waits_again(shop):
     await shop.set("--type=Export", "--max=1")
-    await shop.start("a", retry_policy=RetryPolicy(initial_interval=timedelta(milliseconds=100)))
+    await shop.begin("a", retry_policy=RetryPolicy(initial_interval=timedelta(milliseconds=100)))
     await shop.start("b")
     await shop.expect("a", "b")
     first = (await shop["a"].describe()).run_id
