@@ -25,6 +25,8 @@ OPENING_BALANCE = 1_000
 TASK_TIMEOUT = timedelta(seconds=4)
 SENDERS = 3
 PAUSE_SECONDS = 0.1
+# The pause of each sender after a payment. With it, several transfers are in flight at any time.
+PAYMENT_PAUSE_SECONDS = 0.5
 
 
 @dataclass
@@ -151,7 +153,7 @@ class Bank:
                 self.acknowledged[payment.id] = (began, time.time_ns())
             except Exception as error:
                 print(f"the outcome of {payment.id} is unknown: {error}", file=sys.stderr)
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(PAYMENT_PAUSE_SECONDS)
 
     async def wait(self, count: int) -> None:
         """Waits for `count` more acknowledgements."""

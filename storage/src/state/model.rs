@@ -78,6 +78,8 @@ struct Tables {
     /// Keys removed by `Delete` and not covered by a later range deletion. `SingleDelete` is not allowed on them.
     /// Grows with the number of distinct keys in a simulation.
     deleted: BTreeSet<Bytes>,
+    /// The size of the rows, once somebody has asked for it. A change resets it.
+    bytes: OnceLock<usize>,
 }
 
 type Rows = BTreeMap<Bytes, Row>;
@@ -185,6 +187,12 @@ impl ModelStore {
 }
 
 impl Tables {
+    fn bytes(&self) -> usize {
+        *self
+            .bytes
+            .get_or_init(|| self.rows.iter().map(|(key, row)| key.len() + row.value.len()).sum())
+    }
+
     fn row(&mut self, key: &[u8]) -> Option<&mut Row> {
         Arc::make_mut(&mut self.rows).get_mut(key)
     }
@@ -200,7 +208,7 @@ impl Tables {
         let rows = Arc::new(touched.map(|(key, row)| (key.clone(), row.clone())).collect());
         let mut expected = Self {
             rows,
-            deleted: BTreeSet::new(),
+            ..Self::default()
         };
         expected.apply_all(batches)?;
         let mut buffer = Buffer::with_capacity(0);
@@ -216,6 +224,7 @@ impl Tables {
     }
 
     fn apply<'a>(&mut self, ops: impl Iterator<Item = Op<'a>>) -> Result<()> {
+        self.bytes.take();
         let rows = Arc::make_mut(&mut self.rows);
         for op in ops {
             match op {
@@ -412,14 +421,8 @@ impl StateStore for ModelStore {
     fn usage(&self) -> Result<Usage> {
         let state = self.state.read();
         state.check_running()?;
-        let disk = state
-            .durable
-            .rows
-            .iter()
-            .map(|(key, row)| key.len() + row.value.len())
-            .sum::<usize>();
         Ok(Usage {
-            disk: disk as u64,
+            disk: state.durable.bytes() as u64,
             unflushed: state.unflushed_bytes as u64,
             ..Usage::default()
         })
