@@ -21,6 +21,8 @@ CROSS_NAMESPACE = "system.enableCrossNamespaceCommands"
 # The settings of a Temporal on which every call of these tests is allowed.
 ALL_FEATURES = OPTIONAL_FEATURES | {CROSS_NAMESPACE: True}
 HOUR = {"seconds": 3600}
+# A test may hold a workflow task while a migration starts and cuts over.
+TASK_TIMEOUT = timedelta(minutes=2)
 FAILURE = {"message": "declined", "application_failure_info": {}}
 
 
@@ -96,7 +98,7 @@ class Calls:
         await until(is_listed, "the deployment")
 
     async def schedule(self, id, every, overlap=ScheduleOverlapPolicy.SKIP, **policy):
-        action = ScheduleActionStartWorkflow("Report", id=id, task_queue=id)
+        action = ScheduleActionStartWorkflow("Report", id=id, task_queue=id, task_timeout=TASK_TIMEOUT)
         spec = ScheduleSpec(intervals=[ScheduleIntervalSpec(every)])
         handle = await self.client.create_schedule(id, Schedule(action, spec, SchedulePolicy(overlap, **policy)))
 
@@ -119,7 +121,7 @@ class Calls:
 def start_of(id):
     """Returns the fields that every start of a workflow or a child has."""
     fields = {"workflow_id": id, "workflow_type": {"name": "Order"}, "task_queue": {"name": id[:99]}}
-    return fields | {"workflow_task_timeout": {"seconds": 120}}
+    return fields | {"workflow_task_timeout": {"seconds": TASK_TIMEOUT.seconds}}
 
 
 def command(name, **fields):

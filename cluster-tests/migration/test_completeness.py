@@ -131,7 +131,7 @@ async def test_only_recently_closed_runs_move_until_more_are_asked_for(temporal,
     assert await ids_of(new) == ["early", "late", "open"]
 
 
-@pytest.mark.parametrize("count", [3, pytest.param(1_100, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [3, pytest.param(1_100, marks=pytest.mark.long(rotates=False))])
 async def test_a_refused_run_keeps_no_other_from_being_started_or_copied(temporal, sides, count):
     old, new, migrate = sides
     bad = await old.start("order")
@@ -145,8 +145,9 @@ async def test_a_refused_run_keeps_no_other_from_being_started_or_copied(tempora
             await new.TerminateWorkflowExecution(workflow_execution=of("order"))
         await migrate.until(lambda status: "workflow order" in status["error"], "the error")
         source.rejected.clear()
-        # The current run cannot replace the open copy of the refused one.
-        await migrate.until(lambda status: status["runs_copied"] >= count, "the other runs")
+        # The current run cannot replace the open copy of the refused one. A copy in progress may lack the last runs,
+        # and after a refusal the next copy waits twice as long as that one took.
+        await migrate.until(lambda status: status["runs_copied"] >= count, "the other runs", seconds=4 * TIMEOUT)
         assert bad.run_id in await migrate("cutover", *DONE, succeeds=False)
         await migrate("abort", "--yes")
 

@@ -109,13 +109,13 @@ class Migration:
         address = (via or self.temporal).address
         return await self("start", f"--temporal-address={address}", f"--rate={rate}", *arguments, **options)
 
-    async def until(self, check, description):
+    async def until(self, check, description, **options):
         async def checked():
             status = await self("status")
             assert check(status), status
             return status
 
-        return await until(checked, description, interval=0.3)
+        return await until(checked, description, interval=0.3, **options)
 
     async def listed(self, count):
         """Waits until Temporal's listings have `count` runs."""
