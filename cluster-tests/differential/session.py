@@ -25,6 +25,9 @@ CALL_TIMEOUT = timedelta(seconds=30)
 WAIT_TIMEOUT = 30
 RUNS_MAX = int(os.environ.get("BRISTLECONE_DIFFERENTIAL_RUNS", 3))
 
+# The sessions that were repeated. Each may have left different workflows on the two servers.
+repeated_sessions = []
+
 
 @dataclass
 class Server:
@@ -124,9 +127,11 @@ async def run(servers, name, script):
     a new current version as the previous one too. So a difference counts only if it recurs with other ids.
     """
     for number in range(1, RUNS_MAX):
+        session_name = f"{name}-run{number}"
         try:
-            return await run_once(servers, f"{name}-run{number}", script)
+            return await run_once(servers, session_name, script)
         except AssertionError as error:
+            repeated_sessions.append(session_name)
             warnings.warn(f"running the script again: {error}", stacklevel=1)
     await run_once(servers, name, script)
 

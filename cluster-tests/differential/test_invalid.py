@@ -22,12 +22,19 @@ from messages import (
     schedule_activity,
     start_fields,
 )
-from session import NAMESPACE, run
+from session import NAMESPACE, compared, repeated_sessions, run
 
 # Each command needs a workflow of its own, so the short form tries only some of the mutations.
 COMMAND_STRIDE = 1 if IS_FULL else 5
 DEPTH_MAX = 3
 TOO_LONG = "x" * 1001
+# Without their filter, these would return the workflows of other scripts. So they get a namespace of their own.
+SEARCHES = [
+    "ListWorkflowExecutions",
+    "CountWorkflowExecutions",
+    "ListOpenWorkflowExecutions",
+    "ListClosedWorkflowExecutions",
+]
 
 
 def requests(name):
@@ -154,11 +161,21 @@ def commands(name):
 @pytest.mark.parametrize("rpc", requests(""))
 async def test_request(servers, rpc):
     async def script(s):
-        build = lambda number: s.request(rpc, **requests(f"{s.name}-{number}")[rpc])  # noqa: E731
+        place = await create_namespace(s) if rpc in SEARCHES else {}
+        build = lambda number: s.request(rpc, **place, **requests(f"{s.name}-{number}")[rpc])  # noqa: E731
         for label, request in mutants(build):
             s.note(rpc, await s.attempt(rpc, request), label)
 
     await run(servers, f"invalid-{rpc}", script)
+
+
+@compared
+async def test_list_of_what_earlier_scripts_have_left(s):
+    conditions = [f"WorkflowId NOT STARTS_WITH '{name}'" for name in repeated_sessions]
+    # A schedule may be due just now.
+    query = " AND ".join(["TemporalScheduledById IS NULL", *conditions])
+    await s.call("ListWorkflowExecutions", query=query)
+    await s.call("CountWorkflowExecutions", query=query)
 
 
 @pytest.mark.parametrize("kind", commands(""))
@@ -178,6 +195,18 @@ async def test_command(servers, kind):
             s.note("GetWorkflowExecutionHistory", response, label)
 
     await run(servers, f"invalid-{kind}", script)
+
+
+async def create_namespace(s):
+    """Creates a namespace with an open and a closed workflow, and returns the fields that select it."""
+    place = {"namespace": s.name}
+    await s.call("RegisterNamespace", workflow_execution_retention_period=24 * HOUR, **place)
+    for workflow_id in ["open", "closed"]:
+        await s.wait("StartWorkflowExecution", lambda _: True, **start_fields(workflow_id), **place)
+    await s.call("TerminateWorkflowExecution", workflow_execution={"workflow_id": "closed"}, **place)
+    await s.wait("ListClosedWorkflowExecutions", lambda page: page.executions, **place)
+    await s.wait("ListOpenWorkflowExecutions", lambda page: page.executions, **place)
+    return place
 
 
 def mutants(build):
