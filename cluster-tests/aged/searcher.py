@@ -8,7 +8,7 @@ import json
 
 from temporalio.api.workflowservice.v1 import CountWorkflowExecutionsRequest, ListWorkflowExecutionsRequest
 
-CALL = {"timeout": datetime.timedelta(seconds=60)}
+CALL_TIMEOUT = datetime.timedelta(seconds=60)
 # The number of index rows that the server counts for a record.
 RECORD_ROWS = 32
 
@@ -22,20 +22,30 @@ class Reads:
 
 
 class Searcher(contextlib.AbstractContextManager):
-    """A blocking client of node 1. It does not retry, so that each call is measured once."""
+    """A blocking client of node 1. By default it does not retry, so that each call is measured once."""
 
     def __init__(self, cluster):
         self.cluster = cluster
         self.runner = asyncio.Runner()
         self.service = self.runner.run(cluster.connect()).workflow_service
+        self.retries = False
 
     def __exit__(self, *_):
         self.runner.close()
 
+    @contextlib.contextmanager
+    def retrying(self):
+        """Within the block, calls have the SDK's default retries, as an application's do."""
+        self.retries = True
+        try:
+            yield
+        finally:
+            self.retries = False
+
     def count(self, query):
         """Returns the number of matches, and the number in each group by the tuple of its values."""
         request = CountWorkflowExecutionsRequest(namespace="default", query=query)
-        response = self.runner.run(self.service.count_workflow_executions(request, **CALL))
+        response = self._call(self.service.count_workflow_executions, request)
         groups = {
             tuple(json.loads(value.data) for value in group.group_values): group.count for group in response.groups
         }
@@ -47,7 +57,7 @@ class Searcher(contextlib.AbstractContextManager):
         page = []
         while True:
             request.page_size = size - len(page)
-            response = self.runner.run(self.service.list_workflow_executions(request, **CALL))
+            response = self._call(self.service.list_workflow_executions, request)
             page += response.executions
             request.next_page_token = response.next_page_token
             if not response.next_page_token:
@@ -69,6 +79,9 @@ class Searcher(contextlib.AbstractContextManager):
         rows, records = self._totals()
         reads.rows = rows - rows_before
         reads.records = records - records_before
+
+    def _call(self, method, request):
+        return self.runner.run(method(request, retry=self.retries, timeout=CALL_TIMEOUT))
 
     def _totals(self):
         names = ["visibility_search_cost", "visibility_search_records"]

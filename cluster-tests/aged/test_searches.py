@@ -234,7 +234,8 @@ def test_splits_change_neither_the_answers_nor_the_records_of_a_page(searcher, s
 
     cursors = [searcher.pages(list_query(*search), PAGE_SIZE) for search in followed]
     listed = [[run_ids(next(pages))] for pages in cursors]
-    with concurrent.futures.ThreadPoolExecutor() as pool:
+    # A split pauses its shard. With many at once on a busy machine, a search can give up before a pause ends.
+    with searcher.retrying(), concurrent.futures.ThreadPoolExecutor() as pool:
         for group_by in itertools.cycle(GROUPS):
             if len(cluster.shards()) >= 96:
                 break
