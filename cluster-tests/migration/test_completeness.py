@@ -145,9 +145,10 @@ async def test_a_refused_run_keeps_no_other_from_being_started_or_copied(tempora
             await new.TerminateWorkflowExecution(workflow_execution=of("order"))
         await migrate.until(lambda status: "workflow order" in status["error"], "the error")
         source.rejected.clear()
-        # The current run cannot replace the open copy of the refused one. A copy in progress may lack the last runs,
-        # and after a refusal the next copy waits twice as long as that one took.
-        await migrate.until(lambda status: status["runs_copied"] >= count, "the other runs", seconds=4 * TIMEOUT)
+        # The last runs may need a second copy. After a refused run, that waits for twice the duration of the first.
+        seconds = TIMEOUT + count // 5
+        # The current run cannot replace the open copy of the refused one.
+        await migrate.until(lambda status: status["runs_copied"] >= count, "the other runs", seconds=seconds)
         assert bad.run_id in await migrate("cutover", *DONE, succeeds=False)
         await migrate("abort", "--yes")
 
