@@ -6,7 +6,7 @@
 use std::fmt;
 
 /// The lowest feature level at which this binary can run, the *baseline*. It is the level of release 0.1, and never
-/// rises. Only development builds from before that release wrote lower levels, and their data is refused.
+/// rises.
 pub const FEATURE_LEVEL_MIN: u32 = 5;
 /// The highest feature level of this binary. A new cluster starts at this level.
 pub const FEATURE_LEVEL_MAX: u32 = 5;
@@ -74,16 +74,12 @@ impl FeatureLevels {
         self.min <= level && level <= self.max
     }
 
-    /// Returns what an operator must do with a node of this range, in a cluster whose `level` is outside the range.
+    /// Returns what an operator can do about a cluster or data whose `level` is outside this range.
     pub fn remedy(self, level: u32) -> String {
         if level > self.max {
             format!("use a newer version that supports level {level}, without a lower --feature-level-max")
         } else {
-            format!(
-                "only development builds from before release 0.1 used level {level}; first upgrade the cluster to a \
-                 build that supports both it and level {}, and run `bristlecone cluster upgrade finalize`",
-                self.min
-            )
+            format!("no release supports level {level}")
         }
     }
 }

@@ -33,8 +33,7 @@ pub fn mark_if_discarded(record: &mut Record, latest: &Restore) {
     let discarding = newest_first
         .take_while(|restore| restore.timeline != record.timeline)
         .find_map(|restore| {
-            // Records that were written below the lowest supported feature level have no timeline. So also require that
-            // the run closed before the restored cluster was resumed.
+            // A restore undid only the closes between its point and its resumption.
             let point = restore.point_time?;
             let resumed = restore.resumed.as_ref().map_or(i64::MAX, nanos);
             (nanos(&point) + POINT_PRECISION_NANOS..resumed)

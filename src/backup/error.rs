@@ -1,7 +1,6 @@
 //! Errors of backups, grouped by what the caller can do about them.
 
 use bristlecone_objects::{self as objects, frame};
-use bristlecone_proto::FEATURE_LEVEL_MIN;
 
 /// An error from writing or reading a backup. `object` is a key relative to the store's URI.
 #[derive(Debug, thiserror::Error)]
@@ -37,26 +36,9 @@ pub enum Error {
         /// The part that this version does not understand.
         reason: String,
     },
-    /// A restore point is below the lowest feature level that this version supports.
-    #[error(
-        "{object} is at feature level {level}, from a development build, and no release supports a level below \
-         {FEATURE_LEVEL_MIN}: restore it with that build, upgrade that cluster, and take a new backup"
-    )]
-    TooOld {
-        /// The restore point.
-        object: String,
-        /// Its feature level.
-        level: u32,
-    },
-    /// A restore point has a name from before points were numbered.
-    #[error(
-        "{object} is a restore point of an older version, which this version neither restores nor prunes: restore it \
-         with that version, or take a new backup to an empty location"
-    )]
-    OldName {
-        /// The restore point.
-        object: String,
-    },
+    /// A restore point has a feature level that this version does not support. The message names the remedy.
+    #[error("{0}")]
+    FeatureLevel(String),
     /// No cluster or point matches the request. The message says what exists.
     #[error("{0}")]
     NoMatch(String),

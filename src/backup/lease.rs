@@ -24,7 +24,6 @@ impl Repository {
     /// Runs `read` under a lease on `point` and all later points.
     ///
     /// # Errors
-    /// [`Error::TooOld`] if the point is below the lowest supported feature level, without running `read`.
     /// [`Error::NoMatch`] if the result `has_failed`, and the point was pruned despite the lease.
     pub async fn with_lease<T>(
         &self,
@@ -32,10 +31,6 @@ impl Repository {
         read: impl Future<Output = T>,
         has_failed: impl FnOnce(&T) -> bool,
     ) -> Result<T, Error> {
-        // Check the level first, so that no lease is written to a backup that is too old. `read` reports other errors.
-        if let Ok(Err(refusal @ Error::TooOld { .. })) = timeout(CALL_TIMEOUT, self.read_point(point)).await {
-            return Err(refusal);
-        }
         let key = names::lease(&point.id, self.entropy.next());
         // Ignore a failure, so that a reader without permission to write can still read.
         drop(timeout(CALL_TIMEOUT, self.store.put(&key, CONTENT)).await);

@@ -13,8 +13,7 @@
 //! ```
 //! Numbers have 20 digits, so points sort by their [`Sequence`], whatever the clocks showed. Ids start with a UTC time.
 //! A segment's name starts with its last index, so that a listing can start at the first segment that reaches past a
-//! position. Older versions ended a segment's name after the random part. Such names are still valid, because a point
-//! that was taken after an upgrade can need segments from before it.
+//! position. A segment's name may also end after the random part. Release 0.1 reads such names, so they stay valid.
 
 use bristlecone_objects::Object;
 use bristlecone_objects::frame::FRAMING_BYTES;
@@ -29,8 +28,6 @@ pub(super) const BASES: &str = "bases";
 pub(super) const LEASES: &str = "leases";
 pub(super) const LOG: &str = "log";
 pub(super) const POINTS: &str = "points";
-/// Sorts after the keys of points, whose terms begin with zeros, and before those of [old points](is_old_point).
-pub(super) const OLD_POINTS_START: &str = "points/1";
 pub(super) const MANIFEST_SUFFIX: &str = ".manifest";
 
 const GAP_MARK: &str = "-gap";
@@ -217,13 +214,6 @@ pub(super) fn time_of(id: &str) -> Option<UnixNanos> {
     let time = Offset::UTC.to_timestamp(DateTime::strptime(ID_TIME, time).ok()?).ok()?;
     let time = time.as_nanosecond().try_into().ok()?;
     (self::id(time, u128::from_str_radix(random, 16).ok()?) == id).then_some(time)
-}
-
-/// Returns whether `key` is the name that older versions gave a point: `points/<day>/<hour>/<point id>_….point`.
-pub(super) fn is_old_point(key: &str) -> bool {
-    let time = key.rsplit('/').next().and_then(|file| time_of(file.split_once('_')?.0));
-    let dir = time.map(|time| format!("{POINTS}/{}/", timestamp(time).strftime("%Y%m%d/%H")));
-    key.strip_suffix(".point").is_some() && dir.is_some_and(|dir| key.starts_with(&dir))
 }
 
 pub(super) fn base_dir(base_id: &str) -> String {

@@ -163,7 +163,7 @@ impl OwnerLog {
     /// Returns what `uri` holds. It needs no key. A directory that does not exist holds nothing.
     ///
     /// # Errors
-    /// As for [`Repository::clusters`] and [`Self::exists_at`], or [`Error::OldName`].
+    /// As for [`Repository::clusters`] and [`Self::exists_at`].
     pub fn contents_at<'a>(&'a self, uri: &'a str) -> BoxFuture<'a, Result<Contents, Error>> {
         Box::pin(async move {
             let root = self.open(uri)?;
@@ -191,7 +191,7 @@ impl OwnerLog {
     /// current one has stored its first base, and forever if it is lost before then. Skips unreadable entries.
     ///
     /// # Errors
-    /// [`Error::Store`] or [`Error::OldName`].
+    /// [`Error::Store`].
     pub fn last_backed_up_at<'a>(&'a self, uri: &'a str) -> BoxFuture<'a, Result<Option<String>, Error>> {
         Box::pin(async move {
             let root = self.open(uri)?;

@@ -74,7 +74,7 @@ impl Repository {
     ///
     /// # Errors
     /// [`Error::Missing`], [`Error::Corrupt`], [`Error::Refused`], [`Error::Key`], [`Error::Unsupported`],
-    /// [`Error::TooOld`] or [`Error::Store`].
+    /// [`Error::FeatureLevel`] or [`Error::Store`].
     pub async fn open_point(&self, name: &PointRef) -> Result<RestorePlan, Error> {
         let point = self.read_point(name).await?;
         let base = self.read_complete_base(&point).await?;
@@ -214,16 +214,12 @@ impl Repository {
         let object = self.name(&name.key());
 
         let level = point.feature_level;
-        let supported = FeatureLevels::for_reading(point.feature_level);
-        if level < supported.min {
-            return Err(Error::TooOld { object, level });
-        }
-        if level > supported.max {
-            let reason = format!(
-                "it has feature level {level}, but this version supports at most {}",
-                supported.max
-            );
-            return Err(Error::Unsupported { object, reason });
+        let supported = FeatureLevels::for_reading(level);
+        if !supported.contains(level) {
+            let remedy = supported.remedy(level);
+            return Err(Error::FeatureLevel(format!(
+                "{object} is at feature level {level}, but this version supports {supported}: {remedy}"
+            )));
         }
 
         check_slots(point.groups.iter()).map_err(|reason| Error::corrupt(&object, reason))?;

@@ -63,7 +63,7 @@ impl Repository {
     /// Finds a point. The newest takes two requests, however many points there are.
     ///
     /// # Errors
-    /// [`Error::NoMatch`], [`Error::OldName`] instead of that if there are old points, or [`Error::Store`].
+    /// [`Error::NoMatch`] or [`Error::Store`].
     pub async fn find_point(&self, selector: &PointSelector) -> Result<PointRef, Error> {
         let found = match selector {
             PointSelector::Latest => self.newest_where(|_| true).await?,
@@ -75,7 +75,6 @@ impl Repository {
             return Ok(point);
         }
 
-        self.check_no_old_points().await?;
         let missing = match (selector, self.points().try_next().await?) {
             (PointSelector::Id(id), Some(_)) => format!("with the id {id:?}; `bristlecone backup list` shows the ids"),
             (PointSelector::Time(time), Some(oldest)) => {
@@ -117,21 +116,6 @@ impl Repository {
         self.points_in(&point.sequence.dir())
             .try_any(|stored| ready(stored.id == point.id))
             .await
-    }
-
-    /// Checks that no point has the name of an older version. No other listing shows such a point.
-    ///
-    /// # Errors
-    /// [`Error::OldName`] or [`Error::Store`].
-    pub(super) async fn check_no_old_points(&self) -> Result<(), Error> {
-        let mut objects = self.objects(POINTS, Some(names::OLD_POINTS_START.to_owned()));
-        while let Some(object) = objects.try_next().await? {
-            if names::is_old_point(&object.key) {
-                let object = self.name(&object.key);
-                return Err(Error::OldName { object });
-            }
-        }
-        Ok(())
     }
 
     /// Like [`Repository::points`], but faster for a caller that needs all of them.

@@ -18,7 +18,6 @@
 //!   that it needs.
 //! - A group that is not in a kept base was created by a later split, so its whole log is kept.
 //! - Objects with names that a backup never has are left alone.
-//! - Nothing is deleted while a point has the name of an older version, because its base would look abandoned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -165,8 +164,8 @@ impl Repository {
     /// cancelled at any moment. `progress` receives the size of each deleted object.
     ///
     /// # Errors
-    /// As for [`Repository::open_point`] on a point that must remain, or [`Error::OldName`], in which cases nothing
-    /// was deleted. Otherwise [`Error::Store`].
+    /// As for [`Repository::open_point`] on a point that must remain, in which case nothing was deleted. Otherwise
+    /// [`Error::Store`].
     pub fn prune<'a>(
         &'a self,
         options: PruneOptions,
@@ -174,7 +173,6 @@ impl Repository {
         progress: Progress,
     ) -> BoxFuture<'a, Result<Pruned, Error>> {
         Box::pin(async move {
-            self.check_no_old_points().await?;
             let replaced = self.replaced_before(options.cutoff(), options, positions).await?;
             // Look for leases only now, because reading back can take long, and a reader may have begun in the
             // meantime.

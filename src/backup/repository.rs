@@ -173,7 +173,7 @@ impl Repository {
     pub async fn put_point(&self, point: &Point) -> Result<PointRef, Error> {
         let sequence = match self.find_point(&PointSelector::Latest).await {
             Ok(newest) => newest.sequence.next(),
-            Err(Error::NoMatch(_) | Error::OldName { .. }) => Sequence::default(),
+            Err(Error::NoMatch(_)) => Sequence::default(),
             Err(error) => return Err(error),
         };
         self.put_point_at(point, sequence).await

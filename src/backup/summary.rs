@@ -57,7 +57,7 @@ impl Repository {
     /// Lists the bases and points, and checks that the objects that they need exist. Without the key, it only lists.
     ///
     /// # Errors
-    /// [`Error::Store`], [`Error::Invalid`] if there are too many points, or [`Error::OldName`] if all are old.
+    /// [`Error::Store`], or [`Error::Invalid`] if there are too many points.
     pub async fn summary(&self) -> Result<Summary, Error> {
         let ids = self
             .store
@@ -66,11 +66,7 @@ impl Repository {
             .into_iter()
             .filter(|id| names::time_of(id).is_some());
         let mut bases: BTreeMap<String, Vec<PointRef>> = ids.map(|id| (id, Vec::new())).collect();
-        let points = self.all_points().await?;
-        if points.is_empty() {
-            self.check_no_old_points().await?;
-        }
-        for point in points {
+        for point in self.all_points().await? {
             bases.entry(point.base_id.clone()).or_default().push(point);
         }
         let mut summary = Summary {

@@ -298,9 +298,7 @@ impl From<Error> for Halt {
             )),
             Error::Key(reason) => Self::refused(reason),
             // Deleting such an object would be the wrong remedy.
-            Error::Unsupported { .. } | Error::TooOld { .. } | Error::OldName { .. } => {
-                Self::refused(error.to_string())
-            }
+            Error::Unsupported { .. } | Error::FeatureLevel(_) => Self::refused(error.to_string()),
             _ => Self::refused(format!(
                 "the owner log has an invalid entry: {error}. Find out who wrote it, and then delete it"
             )),

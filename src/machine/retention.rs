@@ -25,8 +25,7 @@ pub const OUTCOMES: [(Status, &str); 6] = [
     (Status::ContinuedAsNew, "continued-as-new"),
 ];
 
-/// Returns the retentions that a namespace's data sets, in nanoseconds. The API rejects invalid entries, so they are
-/// skipped here only if a version without this feature has stored them.
+/// Returns the retentions that a namespace's data sets, in nanoseconds. Skips invalid entries.
 pub fn of_data(data: &BTreeMap<String, String>) -> BTreeMap<Status, i64> {
     data.iter()
         .filter_map(|(key, value)| Some((outcome_of(key)?, period_of(value)?)))

@@ -46,8 +46,8 @@ impl Frontend {
         }
     }
 
-    /// Like [`Self::schedule`], but accepts the empty id, so that a schedule with that id can be deleted. A cluster
-    /// that was created by an early version, below the baseline feature level, may have one.
+    /// Like [`Self::schedule`], but accepts the empty id, so that a schedule with that id can be deleted. An import
+    /// does not reject that id.
     pub(super) fn schedule_of_any_id(
         &self,
         namespace: &str,

@@ -76,7 +76,7 @@ impl Session<'_> {
     async fn find_foreign_point(&self) -> Attempt<Option<String>> {
         let repository = self.repository().await?;
         let name = match repository.find_point(&PointSelector::Latest).await {
-            Err(Error::NoMatch(_) | Error::OldName { .. }) => return Ok(None),
+            Err(Error::NoMatch(_)) => return Ok(None),
             found => found.map_err(|error| error.to_string())?,
         };
         self.continue_after(name.sequence).await?;

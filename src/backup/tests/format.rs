@@ -2,13 +2,14 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bristlecone_proto::FEATURE_LEVEL_TEST;
 use ring::digest::{SHA256, digest};
 
 use super::*;
 
 /// Two backups that a separate implementation wrote by following `docs/reference/formats.md`: one plain, and one
-/// encrypted with a key of all zeros. Never change them. Their points are below the baseline feature level, but a
-/// point at the baseline can need such objects, so every later version must still read them.
+/// encrypted with a key of all zeros. Never change them. Their points have neither a current name nor a supported
+/// feature level, so the test stores each point again. Release 0.1 reads the other objects, so every version must.
 const GOLDEN: &str = include_str!("golden.txt");
 
 #[tokio::test]
@@ -33,9 +34,6 @@ async fn golden_backups_restore() {
         ];
         let rows = rows.map(|(key, value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
         let key = "points/20270101/00/20270101-000001.500-00000d_20270101-000000.000-00000a_0000000e_run.point";
-        let refusal = repository.find_point(&PointSelector::Latest).await.unwrap_err();
-        assert!(refusal.to_string().contains("take a new backup"), "{refusal}");
-        assert!(matches!(repository.summary().await, Err(Error::OldName { .. })));
         let old: Point = repository.get_message(key).await.unwrap();
         let upgraded = repository
             .put_point(&Point {
@@ -91,25 +89,28 @@ fn the_names_of_points_are_stable() {
 }
 
 #[tokio::test]
-async fn a_point_below_the_baseline_is_refused_before_anything_is_written() {
+async fn a_point_at_an_unsupported_level_is_refused() {
     let mut source = Source::new(None);
     let (base, _) = source.backup().await;
-    source.advance(SECOND);
-    let old = source
-        .put_point(&Point {
-            feature_level: FEATURE_LEVEL_MIN - 1,
-            ..source.current_point(&base)
-        })
-        .await;
-    let before = source.names("");
-    let error = restore(&source.repository, &old).await.unwrap_err();
-    assert!(
-        matches!(error, Error::TooOld { .. }) && error.to_string().contains("take a new backup"),
-        "{error}"
-    );
-    let leased = source.repository.with_lease(&old, async {}, |()| false).await;
-    assert!(matches!(leased, Err(Error::TooOld { .. })));
-    assert_eq!(source.names(""), before);
+
+    for (feature_level, remedy) in [
+        (FEATURE_LEVEL_MIN - 1, "no release supports level 4"),
+        (FEATURE_LEVEL_TEST + 1, "use a newer version"),
+    ] {
+        source.advance(SECOND);
+        let point = source
+            .put_point(&Point {
+                feature_level,
+                ..source.current_point(&base)
+            })
+            .await;
+
+        let error = restore(&source.repository, &point).await.unwrap_err();
+        assert!(
+            matches!(error, Error::FeatureLevel(_)) && error.to_string().contains(remedy),
+            "{error}"
+        );
+    }
 }
 
 #[test]

@@ -16,17 +16,6 @@ async fn prune(source: &Source, keep_hours: u64, dry_run: bool) -> Result<Pruned
     source.repository.prune(options, &FromStart, no_progress()).await
 }
 
-#[tokio::test]
-async fn nothing_is_pruned_beside_a_point_of_an_older_version() {
-    let (source, points) = three_days().await;
-    let base_id = &points[0].base_id;
-    let key = format!("points/20270101/00/20270101-000001.500-00000d_{base_id}_0000000e_run.point");
-    source.blobs.insert(&format!("{URI}/c/{key}"), Bytes::new());
-    let before = source.names("");
-    assert!(matches!(prune(&source, 1, false).await, Err(Error::OldName { .. })));
-    assert_eq!(source.names(""), before);
-}
-
 /// Takes three bases with two points each, a day apart, and lets another day pass.
 async fn three_days() -> (Source, Vec<PointRef>) {
     let mut source = Source::new(None);

@@ -188,9 +188,8 @@ impl Args {
         match (&node.origin, &self.source.cluster_id) {
             (_, Some(id)) if *id == node.cluster_id => None,
             (Some(origin), _) => self.mismatch_of_origin(origin),
-            // Only a restored cluster has a nonzero timeline. Such a node without an origin was restored by a version
-            // that did not record the origin, so it cannot be checked, and is accepted.
-            (None, id) => (id.is_some() && node.timeline == 0).then_some("--cluster-id"),
+            (None, Some(_)) => Some("--cluster-id"),
+            (None, None) => None,
         }
     }
 

@@ -167,7 +167,7 @@ impl Source {
                     output::note(format_args!("point {id} is of cluster {}", repository.cluster_id()));
                     return Ok(repository.clone());
                 }
-                Err(Error::NoMatch(_) | Error::OldName { .. }) => {}
+                Err(Error::NoMatch(_)) => {}
                 Err(error) => return Err(error.into()),
             }
         }
@@ -331,7 +331,7 @@ async fn choices(repositories: &[Repository]) -> Result<Vec<Choice<'_>>, Error> 
     for repository in repositories {
         let newest = match repository.find_point(&PointSelector::Latest).await {
             Ok(point) => Some(point),
-            Err(Error::NoMatch(_) | Error::OldName { .. }) => None,
+            Err(Error::NoMatch(_)) => None,
             Err(error) => return Err(error),
         };
         let cluster = description(repository, newest.as_ref()).await;

@@ -2,8 +2,6 @@
 //!
 //! # Contract
 //! Each run and schedule records in its head what it has added to the counters, and its deletion subtracts that amount.
-//! A run or schedule that was written before the counters existed has added nothing, and is counted when it next
-//! changes.
 
 use core::ops::{Add, AddAssign, Sub};
 

@@ -76,7 +76,7 @@ fn refuses_restored_rows_below_the_baseline_and_keeps_them() {
     ] {
         let error = outcome.expect_err("too old").to_string();
         assert!(
-            error.contains("is at feature level 4") && error.contains("first upgrade"),
+            error.contains("is at feature level 4") && error.contains("no release supports"),
             "{error}"
         );
     }

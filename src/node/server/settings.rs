@@ -403,6 +403,7 @@ pub struct Settings {
 pub enum LogFormat {
     /// Human-readable text.
     #[default]
+    // `text` is the name in Temporal's CLI.
     #[value(alias = "text")]
     Pretty,
     /// One JSON object per line.

@@ -178,10 +178,6 @@ mod tests {
         assert_eq!(read, progress);
         assert_eq!((read.success_count, read.error_count), (1, 1));
         assert_eq!(read.pending, [execution(2)]);
-        // A job that began below the baseline feature level may still have this form.
-        let earlier = r#"{"PageToken":[1],"CurrentPage":1,"Pending":[["w2","r"]],"IsLast":false}"#;
-        let earlier: Progress = serde_json::from_str(earlier).expect("the old format deserializes");
-        assert_eq!((earlier.pending, earlier.cursor), (vec![execution(2)], None));
         let stats: Stats = serde_json::from_str(r#"{"NumSuccess":2,"NumFailure":1}"#).expect("stats");
         assert_eq!(
             stats,

@@ -206,12 +206,7 @@ async fn complete_operation(
         .get(header::CALLBACK_TOKEN)
         .and_then(|text| nexus::token::open(&call.services.tokens, text).ok());
     // Any reader of the handler's history can copy the token, so accept it only from the handler's namespace.
-    let token = token.filter(|token| {
-        token
-            .handler_namespace_id
-            .as_ref()
-            .is_none_or(|id| *id == call.entity.namespace_id)
-    });
+    let token = token.filter(|token| token.handler_namespace_id.as_ref() == Some(&call.entity.namespace_id));
     let token = token.ok_or_else(|| failed(HandlerError::new(ErrorType::BadRequest, "invalid callback token")))?;
     let operation_token = header.get(header::OPERATION_TOKEN).cloned().unwrap_or_default();
     let completion = Completion {
