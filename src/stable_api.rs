@@ -1,6 +1,6 @@
 //! Uses every stable item of the library as an application would, so that a breaking change fails to compile.
 //!
-//! Nothing here runs. Add to this file, but never change or remove a use: see `docs/reference/stability.md`.
+//! Nothing here runs. Change or remove a use only as "A stable name" in `docs/internals/extending.md` describes.
 
 #![allow(dead_code, reason = "these functions only have to compile")]
 

@@ -24,8 +24,8 @@ const LIST: &str = "docs/reference/stable.txt";
 const ALERTS: &str = "scripts/deploy/monitoring/alerts.yaml";
 const CONTAINERFILE: &str = "scripts/deploy/Containerfile";
 const SEPARATOR: &str = " | ";
-/// The beginnings of the lines that this test keeps, but does not compare with the code.
-const NOT_COMPARED: [&str; 2] = ["json ", "retired "];
+/// The beginning of the lines that this test keeps, but does not compare with the code.
+const NOT_COMPARED: &str = "json ";
 
 /// The commands, or groups of them, whose JSON output is not stable. It describes internal mechanisms, or is the
 /// report of a rare operation that a person supervises.
@@ -58,11 +58,12 @@ fn stable_names_match_their_list() {
     let current = current_names();
 
     let mut compared = listed.clone();
-    compared.retain(|name, _| !NOT_COMPARED.iter().any(|start| name.starts_with(*start)));
+    compared.retain(|name, _| !name.starts_with(NOT_COMPARED));
     let broken = missing_from(&current, &compared);
     assert!(
         broken.is_empty(),
-        "these were promised, but are gone or have changed; see \"A stable name\" in docs/internals/extending.md:\n{}",
+        "these stable names are gone or have changed. If users gain from that, edit {LIST} by hand, and put the \
+         upgrade step into CHANGELOG.md:\n{}",
         broken.join("\n")
     );
 

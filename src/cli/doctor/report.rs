@@ -1,7 +1,7 @@
 //! The results of `doctor`'s checks, and how they are printed.
 //!
 //! # Contract
-//! The JSON form is that of [`Report`]. Fields and checks may be added, but never renamed or removed.
+//! The JSON form is that of [`Report`]. `docs/reference/stable.txt` lists its stable fields.
 
 use std::fmt::{self, Display, Formatter};
 

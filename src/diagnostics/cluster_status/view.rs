@@ -4,7 +4,7 @@
 //! the metadata. The map lists a split's child only later. A node *sheds load* while its disk is nearly full.
 //!
 //! # Contract
-//! JSON fields may be added, but are never renamed or removed.
+//! `docs/reference/stable.txt` lists the stable JSON fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 

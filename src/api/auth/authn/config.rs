@@ -323,7 +323,7 @@ mod tests {
         assert_eq!((config.issuers.len(), config.certificates.len()), (2, 2));
     }
 
-    /// `docs/reference/stability.md` promises these keys, so add to this file, but never remove from it.
+    /// `docs/reference/stability.md` promises these keys, so removing one needs an upgrade step in the changelog.
     #[test]
     fn every_stable_key_is_accepted() {
         let text = "

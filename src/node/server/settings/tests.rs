@@ -65,7 +65,7 @@ fn only_its_flag_enables_the_test_level() {
     );
 }
 
-/// These defaults are promised by `docs/reference/stability.md`, so none of the expected values may change.
+/// `docs/reference/stability.md` promises these defaults, so changing one needs an upgrade step in the changelog.
 #[test]
 fn applies_the_stable_defaults() {
     let tracing = config("--data-dir /d --otlp-endpoint http://collector:4317").expect("valid flags");
