@@ -44,11 +44,20 @@ need_root() {
     has fsfreeze && need_network_namespaces && losetup --find >/dev/null
 }
 
+# Succeeds if cluster-tests/src/limits.rs can create its control groups, of either version.
 need_cgroups() {
-  local controller
-  for controller in cpu blkio memory; do
-    mkdir "/sys/fs/cgroup/$controller/bristlecone-probe-$$" 2>/dev/null || return
-    rmdir "/sys/fs/cgroup/$controller/bristlecone-probe-$$"
+  local mount=/sys/fs/cgroup probe=bristlecone-probe-$$ file group status
+  local files="cpu/$probe/cpu.cfs_quota_us blkio/$probe/blkio.throttle.write_bps_device memory/$probe/memory.swappiness"
+  if [ -e $mount/cgroup.controllers ]; then
+    # This fails in a container that has processes in its topmost group.
+    echo '+cpu +io +memory' 2>/dev/null >$mount/cgroup.subtree_control || return
+    files="$probe/cpu.max $probe/io.max $probe/memory.swap.max"
+  fi
+  for file in $files; do
+    group=$mount/${file%/*}
+    mkdir "$group" 2>/dev/null || return
+    [ -e "$mount/$file" ] && status=0 || status=1
+    rmdir "$group" && [ $status = 0 ] || return
   done
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::limits::Limit;
+use bristlecone_cluster_tests::limits::{Limit, Quota, Version};
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::wait::sleep_for;
@@ -48,4 +48,40 @@ async fn overloaded_nodes_with_a_cpu_quota_keep_their_leaders() {
     // The nodes take a few seconds to notice that they are starved. A leader that is lost until then moves back.
     assert_leader_changes(&cluster, &before, 2).await;
     assert!(Api::new(&cluster.addresses()).count("").await.expect("counted") > 0);
+}
+
+/// A machine has only one version, so the tests with real limits never write the files of the other.
+#[tier(ci, background)]
+fn quotas_have_settings_for_both_versions_of_control_groups() {
+    let writes = Quota::Writes {
+        dir: "disk".into(),
+        device: "7:1".into(),
+        per_second: 10,
+        bytes_per_second: 4096,
+    };
+    let cases = [
+        (
+            Quota::Cpu(5),
+            "cpu.cfs_period_us: 100000, cpu.cfs_quota_us: 5000",
+            "cpu.max: 5000 100000",
+        ),
+        (
+            writes,
+            "blkio.throttle.write_iops_device: 7:1 10, blkio.throttle.write_bps_device: 7:1 4096",
+            "io.max: 7:1 wiops=10 wbps=4096",
+        ),
+        (
+            Quota::Memory(8192),
+            "memory.limit_in_bytes: 8192, memory.swappiness: 0",
+            "memory.max: 8192, memory.swap.max: 0",
+        ),
+    ];
+
+    for (quota, first, second) in cases {
+        for (version, expected) in [(Version::V1, first), (Version::V2, second)] {
+            let settings = quota.settings(version).into_iter();
+            let lines: Vec<_> = settings.map(|(file, value)| format!("{file}: {value}")).collect();
+            assert_eq!(lines.join(", "), expected);
+        }
+    }
 }
