@@ -29,6 +29,13 @@ die() {
 }
 has() { command -v "$1" >/dev/null 2>&1; }
 
+# Prints the checkout's files that match git's pathspecs, also those that have not been added yet.
+list_files() {
+  local file
+  git -C "$root" ls-files -z --cached --others --exclude-standard -- "$@" |
+    while IFS= read -r -d '' file; do [ ! -e "$root/$file" ] || printf '%s\n' "$file"; done
+}
+
 # ---------------------------------------------------------------- installing
 
 # Installs Debian packages. Fails without apt-get or root.
@@ -91,29 +98,18 @@ need_cxx() {
 }
 
 # bindgen needs libclang to parse RocksDB's headers. The Python wheel installs it without root, but lacks clang's
-# built-in headers, so gcc's are used instead.
+# built-in headers, so the C compiler's are used instead.
 need_libclang() {
   [ -z "${LIBCLANG_PATH:-}" ] || return 0
-  if has ldconfig && ldconfig -p | grep -qE 'libclang(-[0-9.]+)?\.so'; then return 0; fi
-  if compgen -G '/usr/lib/llvm*/lib/libclang.so*' >/dev/null || compgen -G '/usr/lib64/libclang.so*' >/dev/null; then
-    return 0
-  fi
-  if [ "$(uname)" = Darwin ] && xcode-select -p >/dev/null 2>&1; then return 0; fi
   local wheel=$tools/libclang
   if [ ! -d "$wheel/clang/native" ]; then
-    say "libclang is missing: installing it into $wheel"
-    if need_virtualenv "$tools/python" /dev/null; then
-      "$tools/python/bin/pip" install --quiet --disable-pip-version-check --target "$wheel" libclang ||
-        die "libclang is missing, and pip could not install it"
-    else
-      install_packages libclang-dev || die "libclang is missing: install it, or Python $oldest_python with venv"
-      return 0
-    fi
+    say "installing libclang"
+    { need_virtualenv "$tools/python" /dev/null &&
+      "$tools/python/bin/pip" install --quiet --disable-pip-version-check --target "$wheel" libclang==18.1.1; } ||
+      die "cannot install libclang, which needs Python $oldest_python with venv; to use your own, set LIBCLANG_PATH"
   fi
   export LIBCLANG_PATH=$wheel/clang/native
-  if has gcc; then
-    export BINDGEN_EXTRA_CLANG_ARGS=${BINDGEN_EXTRA_CLANG_ARGS:-"-I$(gcc -print-file-name=include)"}
-  fi
+  export BINDGEN_EXTRA_CLANG_ARGS=${BINDGEN_EXTRA_CLANG_ARGS:-"-I$(cc -print-file-name=include)"}
 }
 
 # Installs a Rust toolchain component, such as clippy, if it is missing.
@@ -132,43 +128,52 @@ rocksdb_flags=(-std=c++20 -O2 -fPIC -ffunction-sections -fdata-sections -w -incl
   -DROCKSDB_SCHED_GETCPU_PRESENT -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT
   -DROCKSDB_RANGESYNC_PRESENT)
 
-# Selects conda-forge's build of the RocksDB version that the crate bundles. Fails if there is none, or no micromamba.
-# The library needs the newer libstdc++ beside it, so programs are linked with its directory as their rpath.
-need_prebuilt_rocksdb() {
+# Succeeds if the user has set one of the variables by which the crate librocksdb-sys chooses its library.
+has_own_rocksdb() { [[ ${ROCKSDB_COMPILE:-} || (${ROCKSDB_LIB_DIR:-} && $ROCKSDB_LIB_DIR != "$tools"/*) ]]; }
+
+# need_rocksdb [release]: selects the RocksDB version that the crate bundles. If there is micromamba, a quick build gets
+# conda-forge's shared library. Otherwise, or if ROCKSDB_STATIC is set, RocksDB is compiled.
+need_rocksdb() {
   local version prefix
+  if has_own_rocksdb; then return 0; fi
   version=$(sed -n '/^name = "librocksdb-sys"$/{n;s/^version = ".*+\(.*\)"$/\1/p;}' "$root/Cargo.lock")
   prefix=$tools/conda/rocksdb-$version
+  if [[ ${1:-} = release || ${ROCKSDB_STATIC:-} ]] || ! { [ -e "$prefix/installed" ] || has micromamba; }; then
+    need_static_rocksdb
+    return
+  fi
+
   if [ ! -e "$prefix/installed" ]; then
-    # A later success would make cargo link everything again, so a failure is remembered.
-    has micromamba && [ ! -e "$prefix.failed" ] || return 1
     say "installing RocksDB $version"
     # The other variant would bring a second jemalloc.
     micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "rocksdb=$version=*default" >/dev/null ||
-      { mkdir -p "$tools/conda" && touch "$prefix.failed" && return 1; }
+      die "micromamba cannot install RocksDB $version; try again, or set ROCKSDB_STATIC=1 to compile it"
     touch "$prefix/installed"
   fi
+  # The library needs the newer libstdc++ beside it, so programs are linked with its directory as their rpath.
   export ROCKSDB_LIB_DIR=$prefix/lib BRISTLECONE_RPATH=$prefix/lib
 }
 
 # RocksDB has 340 C++ files, and most of their compile time goes to shared headers. A unity build in eight pieces takes
-# a sixth of the time, and is shared by all cargo profiles. If it fails, or the user has set flags, cargo compiles
-# RocksDB file by file.
+# a sixth of the time that the crate's own build does, and is shared by all cargo profiles.
 need_static_rocksdb() {
-  [ -z "${RUSTFLAGS:-}${CXXFLAGS:-}" ] || return 0
-  local source key out rocksdb_flags=("${rocksdb_flags[@]}")
+  local source key out user_flags rocksdb_flags=("${rocksdb_flags[@]}")
   # Without these, RocksDB computes CRC32C in software. On Arm, it checks the CPU before it uses them.
   case $("${CXX:-c++}" -dumpmachine) in
     x86_64-*) rocksdb_flags+=(-msse4.2) ;;
     aarch64-*) rocksdb_flags+=(-march=armv8-a+crc+crypto) ;;
   esac
-  source=$(source_of librocksdb-sys)
-  [ -n "$source" ] || return 0
+  read -ra user_flags <<<"${CXXFLAGS:-}"
+  rocksdb_flags+=("${user_flags[@]}")
+  source=$(source_of librocksdb-sys) || die "cargo cannot fetch the source of RocksDB"
   key=$({ "${CXX:-c++}" --version && echo "${rocksdb_flags[*]}"; } | cksum | cut -d ' ' -f 1)
   out=$tools/$(basename "$source")-$key
   if [ ! -e "$out/librocksdb.a" ]; then
     say "compiling RocksDB, once (4 to 10 minutes on two cores)"
-    compile_rocksdb "$source" "$out" || { say "the unity build failed; cargo will compile RocksDB" && return 0; }
+    compile_rocksdb "$source" "$out" ||
+      die "cannot compile RocksDB; with ROCKSDB_COMPILE=1, cargo compiles it file by file, which takes much longer"
   fi
+  unset BRISTLECONE_RPATH
   export ROCKSDB_LIB_DIR=$out ROCKSDB_STATIC=1
 }
 
@@ -193,11 +198,10 @@ compile_rocksdb() {
 need_build_tools() {
   need_rust
   need_cxx
-  need_libclang
-  # What an earlier call has chosen is not the user's setting.
-  if [[ ${ROCKSDB_LIB_DIR:-} = "$tools"/* ]]; then unset ROCKSDB_LIB_DIR ROCKSDB_STATIC BRISTLECONE_RPATH; fi
-  if [ "$(uname)" = Linux ] && [ -z "${ROCKSDB_LIB_DIR:-}${ROCKSDB_COMPILE:-}" ]; then
-    { [ "${1:-}" != release ] && need_prebuilt_rocksdb; } || need_static_rocksdb
+  # On macOS, cargo finds Xcode's libclang, and compiles RocksDB itself.
+  if [ "$(uname)" = Linux ]; then
+    need_libclang
+    need_rocksdb "$@"
   fi
   # Otherwise jemalloc's makefile generates debug information, which cargo strips.
   export EXTRA_CFLAGS=${EXTRA_CFLAGS:--g0}
