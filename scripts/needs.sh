@@ -8,6 +8,7 @@
 temporal_server=v1.32.1
 # The oldest and the newest of the older releases from which a namespace can move.
 older_temporal_servers=(v1.22.7 v1.30.4)
+unlinted=$root/.config/unlinted.txt
 
 # measured NAME COMMAND…: runs the command, and appends its cost to $BRISTLECONE_COSTS for the summary of a test run.
 measured() {
@@ -93,10 +94,6 @@ need_seaweedfs() { need_conda_program weed seaweedfs=4.09; }
 need_azurite() { need_npm_project cluster-tests/azurite azurite && export PATH=$PATH:$tools/azurite/node_modules/.bin; }
 need_oidc_provider() { need_npm_project cluster-tests/sdk/oidc oidc; }
 
-need_tsc() {
-  need_npm_project cluster-tests/console/types console-types && export PATH=$tools/console-types/node_modules/.bin:$PATH
-}
-
 # The headless shell runs the tests twice as fast as the whole browser, but not every distribution has it.
 need_chromium() {
   need_program chromium-headless-shell chromium-headless-shell fonts-liberation || has chromium-browser ||
@@ -106,8 +103,31 @@ need_chromium() {
 need_cargo_deny() { need_conda_program cargo-deny cargo-deny=0.19; }
 
 need_linters() {
-  need_program shellcheck && need_cargo_deny &&
-    need_conda_program actionlint actionlint && need_conda_program mdbook mdbook=0.5
+  has go && need_program shellcheck && need_cargo_deny &&
+    need_conda_program actionlint actionlint && need_conda_program mdbook mdbook=0.5 &&
+    need_python_packages && need_virtualenv "$tools/python" "$root/.config/linters/requirements.txt" &&
+    need_npm_project .config/linters linters || return
+
+  # The test has no network, so this fetches what go vet needs. If a package is broken, go vet says so.
+  local go_packages package
+  select_go_packages
+  for package in "${go_packages[@]}"; do go list -C "$package" -deps -test . >/dev/null || true; done
+}
+
+# Sets $files to those that match git's pathspecs, and are not exempt from linting. Fails if there are none.
+select_linted() {
+  local names
+  names=$(list_files "$@") || exit
+  mapfile -t files < <(printf %s "$names" | grep -vxFf "$unlinted")
+  [ ${#files[@]} != 0 ]
+}
+
+# Sets $go_packages to the directories that have a Go file to vet. Go finds the module of each.
+select_go_packages() {
+  local files
+  go_packages=()
+  select_linted '*.go' || return 0
+  mapfile -t go_packages < <(dirname "${files[@]/#/"$root/"}" | sort -u)
 }
 
 # ---------------------------------------------------------------- SDKs
