@@ -21,13 +21,15 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The long form is divided, because a job may take at most six hours. Together, the shards have every test.
+        # Pushes and pull requests run the gate. The long form is divided, because a job may take at most six hours.
+        # Together, the shards have every test.
         command: >-
           ${{ fromJSON(contains(fromJSON('["push", "pull_request"]'), github.event_name)
-          && '["scripts/test && scripts/test --ci"]' || '[
-          "scripts/test --full --shard 1/8", "scripts/test --full --shard 2/8", "scripts/test --full --shard 3/8",
-          "scripts/test --full --shard 4/8", "scripts/test --full --shard 5/8", "scripts/test --full --shard 6/8",
-          "scripts/test --full --shard 7/8", "scripts/test --full --shard 8/8"]') }}
+          && '[".ci/run"]' || '[
+          "scripts/test --full --no-skips --shard 1/8", "scripts/test --full --no-skips --shard 2/8",
+          "scripts/test --full --no-skips --shard 3/8", "scripts/test --full --no-skips --shard 4/8",
+          "scripts/test --full --no-skips --shard 5/8", "scripts/test --full --no-skips --shard 6/8",
+          "scripts/test --full --no-skips --shard 7/8", "scripts/test --full --no-skips --shard 8/8"]') }}
     runs-on: ubuntu-24.04
     timeout-minutes: ${{ contains(matrix.command, '--full') && 360 || 90 }}
     steps:
@@ -37,12 +39,9 @@ jobs:
           # The test of upgrades builds an earlier commit.
           fetch-depth: 0
       - uses: ./.github/actions/test-tools
-      # The fault tests need root for network namespaces and loop devices. Those that limit a node's CPU, disk or memory
-      # need version 1 control groups, which these machines lack. No other test may be skipped.
+      # The fault tests need root for network namespaces, loop devices and control groups.
       - name: Run the tests
-        run: >-
-          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME"
-          bash -c "${{ matrix.command }} --no-skips --except cgroups"
+        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" ${{ matrix.command }}
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:

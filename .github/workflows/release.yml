@@ -115,7 +115,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {runner: ubuntu-24.04, skips: --no-skips --except cgroups}
+          - {runner: ubuntu-24.04, skips: --no-skips}
           # A preview. Some of the servers that the tests need may have no build for Arm.
           - {runner: ubuntu-24.04-arm, skips: ""}
     runs-on: ${{ matrix.runner }}
@@ -129,7 +129,7 @@ jobs:
         with:
           name: files-${{ matrix.runner }}
           path: target/release-files
-      # ci.yml explains root and the exception.
+      # ci.yml explains root.
       - name: Run the tests against real processes and the SDKs with the archive's binary
         run: |
           sudo install -d /opt/release
