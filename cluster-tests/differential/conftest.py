@@ -1,14 +1,22 @@
-"""Starts a Bristlecone and a Temporal server with the same settings.
+"""The servers that most scripts share, and the choice between a recording and a live Temporal.
 
-Temporal is the CLI's development server, or the newer release's server if BRISTLECONE_TEMPORAL_SERVER has its path.
+- By default, a script is compared with its file in `recordings`.
+- With BRISTLECONE_LIVE_TEMPORAL=1, it is compared with a live Temporal. BRISTLECONE_REWRITE=1 then records it first.
+- A script with the marker `long` or `newer` has no recording, and always needs a live Temporal.
+
+A script must not depend on what another has left, so its ids begin with its session's name.
 """
 
 import pytest
 
 import compare
-from harness import IS_FULL, DevServer, free_port
-from harness.temporal import IS_NEWER, development_flags, temporal_server
-from session import Server
+from comparison import Comparison, is_recorded, recording_path
+from harness import IS_FULL
+from harness.temporal import IS_NEWER
+from servers import start_servers
+
+# The recordings that each collected module needs, whichever of its tests are selected.
+NEEDED_RECORDINGS = pytest.StashKey[dict]()
 
 SEARCH_ATTRIBUTES = {"Color": "Keyword", "Count": "Int"}
 CALLBACK_ADDRESSES = [{"Pattern": "127.0.0.1:*", "AllowInsecure": True}]
@@ -52,17 +60,27 @@ if IS_NEWER:
 
 @pytest.fixture(scope="session")
 def servers(tmp_path_factory):
-    """Bristlecone, and then Temporal."""
-    http_port = free_port()
-    flags = "--headless", "--ip=127.0.0.1", f"--http-port={http_port}", *development_flags(SETTINGS, SEARCH_ATTRIBUTES)
-    with (
-        DevServer(*flags, directory=tmp_path_factory.mktemp("servers")) as ours,
-        temporal_server(SETTINGS, search_attributes=SEARCH_ATTRIBUTES) as theirs,
-    ):
-        yield [
-            Server("bristlecone", ours.address, f"http://127.0.0.1:{http_port}"),
-            Server("temporal", theirs.address, f"http://{theirs.http_address}"),
-        ]
+    with start_servers(SETTINGS, SEARCH_ATTRIBUTES, tmp_path_factory.mktemp("servers")) as servers:
+        yield servers
+
+
+@pytest.fixture
+def comparison(request):
+    return Comparison.of(request.node)
+
+
+@pytest.fixture
+def needed_recordings(pytestconfig):
+    return pytestconfig.stash[NEEDED_RECORDINGS]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    report = yield
+    if isinstance(collector, pytest.Module) and report.passed:
+        paths = {recording_path(test) for test in report.result if is_recorded(test)}
+        collector.config.stash.setdefault(NEEDED_RECORDINGS, {})[collector.path] = paths
+    return report
 
 
 def pytest_terminal_summary(terminalreporter, config):

@@ -8,8 +8,10 @@ import pytest
 from temporalio.api.enums.v1 import CallbackState
 from temporalio.api.workflowservice.v1 import WorkflowServiceStub
 
+from comparison import compared
+from harness import TIMEOUT
 from messages import HOUR, Workflow, command, complete, failure, payload, payloads, schedule_activity, start_fields
-from session import NAMESPACE, WAIT_TIMEOUT, compared
+from session import NAMESPACE
 
 DAY = 24 * HOUR
 # The clocks are set back on the last Sunday of October in Europe, a week later in America, and in April in Australia.
@@ -59,8 +61,6 @@ async def test_deprecated_lists_of_a_paused_workflow(s):
     for rpc in ["ListOpenWorkflowExecutions", "ListClosedWorkflowExecutions"]:
         page = await s.peek(rpc, execution_filter=workflow.execution)
         s.record(rpc, [run.status for run in page.executions])
-    # Temporal lists a paused workflow with a close time in the year 1, which would differ in the lists of later tests.
-    await workflow.call("TerminateWorkflowExecution")
 
 
 @compared
@@ -78,6 +78,8 @@ async def test_backoff_after_an_update_of_options(s):
     s.record("Backoff", round(backoff / HOUR))
 
 
+# A poll must end within its deadline of three seconds.
+@pytest.mark.long
 @compared
 async def test_last_access_time_moves_when_a_poll_ends(s):
     async def last_access(queue):
@@ -112,9 +114,11 @@ async def test_activity_details_for_an_sdk_that_cannot_ask(s):
     # The SDK's client always sends its own name.
     headers = [("client-name", "temporal-go"), ("client-version", "1.48.0")]
     request = s.request("DescribeActivityExecution", activity_id=s.name)
+    s.depends_on("headers", headers)
+    s.depends_on_request("DescribeActivityExecution", request)
     async with grpc.aio.insecure_channel(s.server.address) as channel:
         describe = WorkflowServiceStub(channel).DescribeActivityExecution
-        info = (await describe(request, metadata=headers, timeout=WAIT_TIMEOUT)).info
+        info = (await describe(request, metadata=headers, timeout=TIMEOUT)).info
     s.note("DescribeActivityExecution", info.heartbeat_details, "old SDK")
     s.note("DescribeActivityExecution", info.last_failure, "old SDK")
 
@@ -191,5 +195,4 @@ async def test_errors_tell_a_missing_workflow_from_a_closed_one(s):
         await s.call("QueryWorkflow", execution=workflow.execution, query={"query_type": "q"})
         for rpc in ["RequestCancelWorkflowExecution", "TerminateWorkflowExecution"]:
             await workflow.call(rpc)
-    # Temporal deletes in the background, so deleting `closed` would make the lists of later tests differ for a while.
-    await missing.call("DeleteWorkflowExecution")
+        await workflow.call("DeleteWorkflowExecution")

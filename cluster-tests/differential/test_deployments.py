@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from comparison import compared
 from messages import Workflow, command, complete, schedule_activity
-from session import compared
 
 PINNED = "VERSIONING_BEHAVIOR_PINNED"
 AUTO_UPGRADE = "VERSIONING_BEHAVIOR_AUTO_UPGRADE"

@@ -3,8 +3,9 @@
 from google.protobuf.any_pb2 import Any
 from temporalio.api.update.v1 import Acceptance, Response
 
+from comparison import compared
 from messages import HOUR, MISSING_ID, Workflow, command, complete, payload, schedule_activity, start_fields
-from session import NAMESPACE, compared
+from session import NAMESPACE
 
 
 @compared

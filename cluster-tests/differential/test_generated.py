@@ -1,6 +1,7 @@
-"""Random sequences of calls on one workflow id. BRISTLECONE_DIFFERENTIAL_SEEDS sets how many.
+"""Random sequences of calls on one workflow id.
 
-Every operation takes effect before it responds, and no timer fires, so a seed determines all responses.
+Every operation takes effect before it responds, and no timer fires, so a seed determines all responses. The gate has
+fixed seeds. The long tier counts up from BRISTLECONE_SEED, and BRISTLECONE_DIFFERENTIAL_SEEDS sets how far.
 """
 
 import os
@@ -9,17 +10,23 @@ import random
 import pytest
 from temporalio.api.enums.v1 import PendingActivityState, PendingWorkflowTaskState, WorkflowExecutionStatus
 
-from harness import IS_FULL
+from harness import IS_FULL, SEED
 from messages import HOUR, Workflow, command, complete, failure, payload, payloads, schedule_activity, start_fields
-from session import run
 
-SEEDS = int(os.environ.get("BRISTLECONE_DIFFERENTIAL_SEEDS", 300 if IS_FULL else 10))
+RECORDED_SEEDS = 10
+LIVE_SEEDS = int(os.environ.get("BRISTLECONE_DIFFERENTIAL_SEEDS", 300 if IS_FULL else 30))
 STEPS = 40
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
-async def test_sequence(servers, seed):
-    await run(servers, f"generated-{seed}", lambda session: Generator(session, seed).run())
+@pytest.mark.parametrize("seed", range(RECORDED_SEEDS))
+async def test_sequence(servers, comparison, seed):
+    await comparison.run(servers, f"generated-{seed}", lambda session: Generator(session, seed).run())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(SEED, SEED + LIVE_SEEDS))
+async def test_new_sequence(servers, comparison, seed):
+    await comparison.run(servers, f"new-{seed}", lambda session: Generator(session, seed).run())
 
 
 class Generator:

@@ -8,7 +8,6 @@ import pytest
 from google.protobuf.descriptor import FieldDescriptor
 from temporalio.api.command.v1 import Command
 
-from harness import IS_FULL
 from harness.temporal import IS_NEWER
 from messages import (
     HOUR,
@@ -22,10 +21,8 @@ from messages import (
     schedule_activity,
     start_fields,
 )
-from session import NAMESPACE, compared, repeated_sessions, run
+from session import NAMESPACE
 
-# Each command needs a workflow of its own, so the short form tries only some of the mutations.
-COMMAND_STRIDE = 1 if IS_FULL else 5
 DEPTH_MAX = 3
 TOO_LONG = "x" * 1001
 # Without their filter, these would return the workflows of other scripts. So they get a namespace of their own.
@@ -35,6 +32,8 @@ SEARCHES = [
     "ListOpenWorkflowExecutions",
     "ListClosedWorkflowExecutions",
 ]
+# Temporal also creates a schedule without an id, which other scripts would find.
+WITH_OWN_NAMESPACE = [*SEARCHES, "CreateSchedule"]
 
 
 def requests(name):
@@ -159,30 +158,21 @@ def commands(name):
 
 
 @pytest.mark.parametrize("rpc", requests(""))
-async def test_request(servers, rpc):
+async def test_request(servers, comparison, rpc):
     async def script(s):
-        place = await create_namespace(s) if rpc in SEARCHES else {}
+        place = await create_namespace(s) if rpc in WITH_OWN_NAMESPACE else {}
         build = lambda number: s.request(rpc, **place, **requests(f"{s.name}-{number}")[rpc])  # noqa: E731
         for label, request in mutants(build):
             s.note(rpc, await s.attempt(rpc, request), label)
 
-    await run(servers, f"invalid-{rpc}", script)
-
-
-@compared
-async def test_list_of_what_earlier_scripts_have_left(s):
-    conditions = [f"WorkflowId NOT STARTS_WITH '{name}'" for name in repeated_sessions]
-    # A schedule may be due just now.
-    query = " AND ".join(["TemporalScheduledById IS NULL", *conditions])
-    await s.call("ListWorkflowExecutions", query=query)
-    await s.call("CountWorkflowExecutions", query=query)
+    await comparison.run(servers, f"invalid-{rpc}", script)
 
 
 @pytest.mark.parametrize("kind", commands(""))
-async def test_command(servers, kind):
+async def test_command(servers, comparison, kind):
     async def script(s):
         build = lambda number: Command(**commands(f"{s.name}-{number}")[kind])  # noqa: E731
-        for number, (label, mutant) in list(enumerate(mutants(build)))[::COMMAND_STRIDE]:
+        for number, (label, mutant) in enumerate(mutants(build)):
             workflow = Workflow(s, f"-{number}")
             await s.peek("StartWorkflowExecution", **start_fields(workflow.id))
             task = await s.peek("PollWorkflowTaskQueue", task_queue={"name": workflow.id})
@@ -194,7 +184,7 @@ async def test_command(servers, kind):
             del response.history.events[5:], response.history.events[:3]
             s.note("GetWorkflowExecutionHistory", response, label)
 
-    await run(servers, f"invalid-{kind}", script)
+    await comparison.run(servers, f"invalid-{kind}", script)
 
 
 async def create_namespace(s):

@@ -10,7 +10,7 @@ import json
 import re
 import urllib.error
 import urllib.request
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from fnmatch import fnmatchcase
 from pathlib import Path
 
@@ -21,10 +21,12 @@ from temporalio.api.update.v1 import Request
 from temporalio.service import RPCError, RPCStatusCode
 
 import compare
-from harness import DevServer, free_port, until
-from harness.temporal import IS_NEWER, development_flags, temporal_server
+from comparison import script_name
+from harness import TIMEOUT, until
+from harness.temporal import IS_NEWER
 from messages import HOUR, Workflow, command, complete, failure, payload, payloads, schedule_activity, start_fields
-from session import CALL_TIMEOUT, NAMESPACE, Server, Session
+from servers import start_servers
+from session import NAMESPACE, Session
 from test_deployments import Deployment
 from test_nexus import Caller
 from test_protocol import update_fields
@@ -158,12 +160,20 @@ exceeded = set()
 class LimitSession(Session):
     """Records only errors and outcomes. It makes its calls without the SDK, which hides their trailers."""
 
+    explains_only_labels = True
+
     def __init__(self, server, channel, name):
         super().__init__(server, None, name)
         self.channel = channel
         # The key that errors must name now.
         self.key = None
         self.workflows = itertools.count()
+
+    @classmethod
+    @asynccontextmanager
+    async def connect(cls, server, name):
+        async with grpc.aio.insecure_channel(server.address, [("grpc.enable_http_proxy", 0)]) as channel:
+            yield cls(server, channel, name)
 
     @contextmanager
     def exceeding(self, key):
@@ -172,11 +182,11 @@ class LimitSession(Session):
         yield
         self.key = None
 
-    async def attempt(self, rpc, request):
+    async def transmit(self, rpc, request):
         is_operator = ".operatorservice." in request.DESCRIPTOR.full_name
         stub = operatorservice.v1.OperatorServiceStub if is_operator else workflowservice.v1.WorkflowServiceStub
         try:
-            return await getattr(stub(self.channel), rpc)(request, timeout=CALL_TIMEOUT.seconds)
+            return await getattr(stub(self.channel), rpc)(request, timeout=TIMEOUT)
         except grpc.aio.AioRpcError as status:
             trailers = dict(tuple(status.trailing_metadata()))
             code = RPCStatusCode(status.code().value[0])
@@ -190,14 +200,15 @@ class LimitSession(Session):
             self.add_error(rpc, label, fields, outcome.setting)
         elif rpc.startswith(("Describe", "Get", "Respond")):
             outcomes = {path: value for path, value in fields.items() if OUTCOMES.search(path)}
-            self.transcript.append(compare.Step(rpc, label, outcomes))
+            self.add_step(rpc, label, outcomes)
         else:
-            self.transcript.append(compare.Step(rpc, label, {}))
+            self.add_step(rpc, label, {})
 
     def add_error(self, call, label, fields, setting):
-        """Temporal names no setting, so its side has the one that Bristlecone must name."""
-        named = setting if self.server.name == "bristlecone" else self.key
-        self.transcript.append(compare.Step(call, label, fields | {HEADER: named}))
+        self.add_step(call, label, fields)
+        # Temporal names no setting.
+        if self.server.name == "bristlecone":
+            assert setting == self.key, f"{call} names {setting} instead of {self.key}: {fields}"
 
     async def post(self, path, body, headers=None, label=""):
         """Records the response to an HTTP call, which must fail."""
@@ -205,11 +216,14 @@ class LimitSession(Session):
         def send():
             all_headers = {"Content-Type": "application/json"} | (headers or {})
             request = urllib.request.Request(self.server.http_url + path, json.dumps(body).encode(), all_headers)
-            with pytest.raises(urllib.error.HTTPError) as raised:
-                urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=CALL_TIMEOUT.seconds)
-            with raised.value as response:
-                return {"status": response.status, "body": json.load(response)}, response.headers[HEADER]
+            try:
+                urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=TIMEOUT).close()
+            except urllib.error.HTTPError as response:
+                with response:
+                    return {"status": response.status, "body": json.load(response)}, response.headers[HEADER]
+            raise AssertionError(f"{self.server.name} accepted a call over {self.key}")
 
+        self.depends_on(f"POST {path}", {"body": body, "headers": headers})
         response, setting = await asyncio.to_thread(send)
         self.add_error(f"POST {path}", label, compare.flatten_json(response), setting)
 
@@ -220,7 +234,7 @@ class LimitSession(Session):
             for task in asyncio.as_completed(tasks):
                 if isinstance(outcome := await task, RPCError):
                     return self.note("one of several calls", outcome)
-            pytest.fail(f"{self.server.name} accepted all calls over {self.key}")
+            raise AssertionError(f"{self.server.name} accepted all calls over {self.key}")
         finally:
             for task in tasks:
                 task.cancel()
@@ -241,67 +255,22 @@ class LimitSession(Session):
         await workflow.history()
 
 
-@contextmanager
-def both_servers(settings, directory):
-    """Yields the two servers, and a function that returns Bristlecone's log."""
-    http_port = free_port()
-    flags = "--headless", "--ip=127.0.0.1", f"--http-port={http_port}", "--log-level=warn"
-    with (
-        DevServer(*flags, *development_flags(settings, ATTRIBUTES), directory=directory) as ours,
-        temporal_server(settings, search_attributes=ATTRIBUTES) as theirs,
-    ):
-        servers = [
-            Server("bristlecone", ours.address, f"http://127.0.0.1:{http_port}"),
-            Server("temporal", theirs.address, f"http://{theirs.http_address}"),
-        ]
-        yield servers, ours.output
+def limited_servers(settings, directory):
+    return start_servers(settings, ATTRIBUTES, directory, "--log-level=warn")
 
 
 @pytest.fixture(scope="module")
 def limited(tmp_path_factory):
-    with both_servers(SETTINGS, tmp_path_factory.mktemp("limits")) as pair:
-        yield pair
+    with limited_servers(SETTINGS, tmp_path_factory.mktemp("limits")) as servers:
+        yield servers
 
 
-def differences_between(ours, theirs):
-    """Describes each field that differs. Only in a call with a label may the compatibility guide explain one."""
-    found = []
-    for number, (our_step, their_step) in enumerate(zip(ours, theirs, strict=False)):
-        for path, our_value, their_value in compare.paired_fields(our_step.fields, their_step.fields):
-            if our_value == their_value:
-                continue
-            place = compare.place_of(our_step, path)
-            matching = compare.patterns_for(place) if our_step.label else []
-            compare.needed_patterns.update(matching)
-            if not matching:
-                found.append(f"call {number}, {place}: {our_value!r:.600} | {their_value!r:.600}")
-    return found
-
-
-async def run(pair, name, script, keys):
-    servers, log = pair
-
-    async def play(server):
-        async with grpc.aio.insecure_channel(server.address, [("grpc.enable_http_proxy", 0)]) as channel:
-            session = LimitSession(server, channel, name)
-            try:
-                await script(session)
-            except Exception as error:
-                return session, error
-            return session, None
-
-    (ours, our_error), (theirs, their_error) = await asyncio.gather(*map(play, servers))
-    differences = differences_between(ours.transcript, theirs.transcript)
-    # A difference usually explains why a script could not continue, so it is reported first.
-    if differences:
-        pytest.fail("\n".join(["Bristlecone, then Temporal:", *differences[: compare.REPORTED_MAX]]))
-    for session, error in (ours, our_error), (theirs, their_error):
-        if error:
-            raise AssertionError(f"the script failed on {session.server.name}") from error
-    assert len(ours.transcript) == len(theirs.transcript)
+async def run(servers, comparison, name, script, keys):
+    await comparison.run(servers, name, script, LimitSession)
 
     async def all_are_logged():
-        missing = set(keys) - set(re.findall(r'a limit was exceeded.* setting="?([\w.]+)', log()))
+        log = servers.our_process.output()
+        missing = set(keys) - set(re.findall(r'a limit was exceeded.* setting="?([\w.]+)', log))
         assert not missing, f"the log does not name {missing}"
         return True
 
@@ -313,8 +282,8 @@ def exceeds(*keys, silently=()):
     exceeded.update(keys, silently)
 
     def decorate(script):
-        async def test(limited):
-            await run(limited, script.__name__.removeprefix("test_").replace("_", "-"), script, keys)
+        async def test(limited, comparison):
+            await run(limited, comparison, script_name(script), script, keys)
 
         return test
 
@@ -621,7 +590,8 @@ async def test_signals_and_queries(s):
     await workflow.history()
 
     workflow = await s.started()
-    await workflow.decide(force_create_new_workflow_task=True)
+    # Without a command, this would be a heartbeat, which has a limit of one second here.
+    await workflow.decide(marker(), force_create_new_workflow_task=True)
     await workflow.poll()
     with s.exceeding("history.MaxBufferedQueryCount"):
         query = {"execution": workflow.execution, "query": {"query_type": "q"}}
@@ -867,7 +837,7 @@ exceeded.update(NODE_RATES.values(), CLUSTER_RATES.values())
 @pytest.mark.parametrize(
     "keys", [NODE_RATES, pytest.param(CLUSTER_RATES, marks=pytest.mark.long)], ids=["node", "cluster"]
 )
-async def test_rates(keys, tmp_path):
+async def test_rates(keys, comparison, tmp_path):
     values = {"service": 40, "namespace": 10, "visibility": 1, "changes": 1, "polls": 1, "deployments": 1}
     settings = {keys[kind]: value for kind, value in values.items()}
     settings |= {keys["starts"]: "1h", "history.enableWorkflowIdReuseStartTimeValidation": True}
@@ -905,5 +875,5 @@ async def test_rates(keys, tmp_path):
         await flood(s, "namespace", "namespace rate", 25, "DescribeWorkflowExecution", execution={"workflow_id": "w"})
         await flood(s, "service", "service rate", 100, "GetClusterInfo")
 
-    with both_servers(settings, tmp_path) as pair:
-        await run(pair, "rates", script, keys.values())
+    with limited_servers(settings, tmp_path) as servers:
+        await run(servers, comparison, "rates", script, keys.values())

@@ -11,8 +11,10 @@ from temporalio.api.workflowservice.v1 import (
     SignalWithStartWorkflowExecutionResponse,
 )
 
+from comparison import compared
+from harness import TIMEOUT
 from messages import HOUR, Workflow, command, complete, failure, payload, start_fields
-from session import NAMESPACE, WAIT_TIMEOUT, compared
+from session import NAMESPACE
 
 
 class Caller(Workflow):
@@ -144,7 +146,7 @@ async def test_external_callback(s):
             await workflow.start(completion_callbacks=[{"nexus": {"url": url, "header": {"Key": "value"}}}])
             task = await s.peek("PollWorkflowTaskQueue", task_queue={"name": workflow.id})
             await workflow.respond(task, ending)
-            s.record("Callback", await asyncio.wait_for(received.get(), WAIT_TIMEOUT))
+            s.record("Callback", await asyncio.wait_for(received.get(), TIMEOUT))
     await Workflow(s).start(completion_callbacks=[{"nexus": {"url": "http://example.invalid/done"}}])
 
 

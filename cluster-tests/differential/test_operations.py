@@ -4,8 +4,8 @@ from datetime import UTC, datetime
 
 import pytest
 
+from comparison import compared
 from messages import HOUR, Workflow, payload, payloads, start_fields
-from session import compared
 
 NEW_YEAR = datetime(2020, 1, 1, tzinfo=UTC)
 

@@ -5,8 +5,9 @@ import re
 import pytest
 
 from compare import GUIDE
+from comparison import compared
 from messages import HOUR, Workflow, payload
-from session import NAMESPACE, compared
+from session import NAMESPACE
 
 pytestmark = pytest.mark.newer
 

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from temporalio.api.update.v1 import Request
 
+from comparison import compared
 from messages import (
     HOUR,
     SOON,
@@ -17,7 +18,7 @@ from messages import (
     schedule_activity,
     start_fields,
 )
-from session import NAMESPACE, compared
+from session import NAMESPACE
 from test_workflows import update_messages
 
 HEADER = {"fields": {"trace": payload("t")}}

@@ -9,8 +9,9 @@ from temporalio.api.enums.v1 import ActivityExecutionStatus, BatchOperationState
 from temporalio.api.protocol.v1 import Message
 from temporalio.api.update.v1 import Acceptance
 
+from comparison import compared
 from messages import HOUR, Workflow, complete, failure, payload, payloads
-from session import NAMESPACE, compared, run
+from session import NAMESPACE
 
 pytestmark = pytest.mark.newer
 
@@ -99,7 +100,7 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize("state", STATES)
-async def test_every_command_in_a_state(servers, state):
+async def test_every_command_in_a_state(servers, comparison, state):
     async def script(s):
         for name, command in COMMANDS.items():
             activity = Activity(s, f"-{name}", state)
@@ -113,7 +114,7 @@ async def test_every_command_in_a_state(servers, state):
                 await activity.fail()
                 await activity.describe()
 
-    await run(servers, f"command-when-{state}", script)
+    await comparison.run(servers, f"command-when-{state}", script)
 
 
 @compared

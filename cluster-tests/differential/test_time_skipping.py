@@ -4,8 +4,8 @@ import time
 
 import pytest
 
+from comparison import compared
 from messages import HOUR, Workflow, command, complete, failure, schedule_activity, start_fields
-from session import compared
 
 pytestmark = pytest.mark.newer
 

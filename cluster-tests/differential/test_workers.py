@@ -6,8 +6,8 @@ from datetime import timedelta
 import pytest
 from temporalio.api.nexusservices.workerservice.v1 import ExecuteCommandsRequest
 
+from comparison import compared
 from messages import Workflow, command, schedule_activity, start_fields
-from session import compared
 
 
 @compared

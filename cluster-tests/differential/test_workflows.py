@@ -1,11 +1,12 @@
 """Scripted sequences for workflows, activities, updates, queries and resets."""
 
 import asyncio
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 from google.protobuf.any_pb2 import Any
 from temporalio.api.update.v1 import Acceptance, Rejection, Request, Response
 
+from comparison import compared
 from messages import (
     HOUR,
     SOON,
@@ -18,7 +19,6 @@ from messages import (
     schedule_activity,
     start_fields,
 )
-from session import compared
 
 
 @compared
@@ -115,6 +115,44 @@ async def test_children_and_external_workflows(s):
     await child.decide(command("cancel_workflow_execution", details=payloads("bye")))
     await parent.decide(complete())
     await child.inspect()
+
+
+@compared
+async def test_list_of_runs_in_every_state(s):
+    endings = {
+        "completed": complete(),
+        "failed": command("fail_workflow_execution", failure=failure("final", non_retryable=True)),
+        "retried": command("fail_workflow_execution", failure=failure("again")),
+        "canceled": command("cancel_workflow_execution"),
+        "continued": command("continue_as_new_workflow_execution"),
+    }
+    options = {
+        "retry_policy": {"initial_interval": HOUR},
+        "memo": {"fields": {"note": payload("n")}},
+        "search_attributes": {"indexed_fields": {"Color": payload("red"), "Count": payload(3)}},
+    }
+    for name, ending in endings.items():
+        workflow = Workflow(s, f"-{name}")
+        await workflow.start(**options)
+        await workflow.decide(ending)
+
+    expired, parent, reset = Workflow(s, "-expired"), Workflow(s, "-parent"), Workflow(s, "-reset")
+    await expired.start(workflow_run_timeout=timedelta(seconds=1))
+    await expired.wait_for("workflow_execution_timed_out")
+    await parent.start()
+    await parent.decide(command("start_child_workflow_execution", **start_fields(f"{s.name}-child")))
+    await parent.wait_for("child_workflow_execution_started")
+    await reset.start()
+    await reset.decide()
+    await reset.call("ResetWorkflowExecution", workflow_task_finish_event_id=4, reason="r")
+    await Workflow(s, "-delayed").start(workflow_start_delay=HOUR)
+
+    def is_complete(page):
+        return len(page.executions) == 13 and sum(run.HasField("close_time") for run in page.executions) == 7
+
+    query = f"WorkflowId STARTS_WITH '{s.name}-'"
+    await s.eventually("ListWorkflowExecutions", is_complete, query=query)
+    await s.call("CountWorkflowExecutions", query=query)
 
 
 @compared
@@ -221,8 +259,10 @@ async def test_standalone_activity(s):
 @compared
 async def test_schedule(s):
     target = {"schedule_id": s.name}
+    # With a late start, the times of the next actions do not depend on today's date.
+    start = datetime(2080, 6, 1, tzinfo=UTC)
     schedule = {
-        "spec": {"cron_string": ["0 0 1 1 *"], "timezone_name": "Europe/Berlin"},
+        "spec": {"cron_string": ["0 0 1 1 *"], "timezone_name": "Europe/Berlin", "start_time": start},
         "action": {"start_workflow": start_fields(s.name)},
         "state": {"paused": True, "notes": "n"},
     }
