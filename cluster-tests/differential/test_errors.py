@@ -35,6 +35,8 @@ async def test_deleted_schedule(s):
     target = {"schedule_id": s.name}
     schedule = {"action": {"start_workflow": start_fields(s.name)}}
     await s.call("CreateSchedule", schedule=schedule, **target)
+    # The details of Temporal's next error depend on whether the schedule's workflow has begun.
+    await s.wait("DescribeSchedule", lambda _: True, **target)
     await s.call("ListScheduleMatchingTimes", **target)
     await s.call("DeleteSchedule", **target)
     await s.call("DescribeSchedule", "deleted", **target)
