@@ -8,7 +8,7 @@ import typing
 import pytest
 
 from everyday import COLUMNS
-from harness import eventually
+from harness import SEED, eventually
 from queries import (
     GROUPS,
     TYPES,
@@ -45,7 +45,7 @@ class Size(typing.NamedTuple):
         pytest.param(
             Size(runs=100_000, queries=80, spare_records=100_000 // RECORD_ROWS),
             id="large",
-            marks=pytest.mark.long(rotates=False),
+            marks=pytest.mark.long,
         ),
     ],
 )
@@ -139,7 +139,7 @@ def test_the_store_is_unkind(searcher, scan):
 
 def test_generated_queries_return_what_a_scan_does_at_a_bounded_cost(searcher, scan, size):
     bounds = Bounds()
-    for seed in range(size.queries):
+    for seed in range((SEED - 1) * size.queries, SEED * size.queries):
         generator = Generator(scan, random.Random(seed))
         condition = generator.condition()
         order_by = generator.order_by()

@@ -5,7 +5,7 @@ The first tier uses this package, so it may import only what requirements.txt li
 
 from harness.cluster import NODES, Cluster, node_ports
 from harness.dev_server import DevServer, launch_environment, start_dev_server
-from harness.environment import IS_FULL, PROGRAM, ROOT, TOOLS, inherited_variables
+from harness.environment import IS_FULL, PROGRAM, ROOT, SEED, TOOLS, inherited_variables
 from harness.errors import TRANSIENT_CODES, RpcError
 from harness.oidc import OidcProvider
 from harness.ports import free_port, is_listening
@@ -18,6 +18,7 @@ __all__ = [
     "NODES",
     "PROGRAM",
     "ROOT",
+    "SEED",
     "TIMEOUT",
     "TOOLS",
     "TRANSIENT_CODES",

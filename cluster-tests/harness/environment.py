@@ -11,6 +11,8 @@ PROGRAM = os.path.abspath(os.environ.get("BRISTLECONE_BIN", TARGET / "debug" / "
 TOOLS = Path(os.environ.get("BRISTLECONE_TOOLS", TARGET / "tools"))
 # Whether tests use their full sizes. The choice of tests does not depend on it.
 IS_FULL = bool(os.environ.get("BRISTLECONE_FULL"))
+# Tests derive all of their random choices from this. It is 1 in the gate, and varies in the long tier.
+SEED = int(os.environ.get("BRISTLECONE_SEED", 1))
 # The server of Temporal's newer release, if this run uses it instead of the CLI's development server.
 NEWER_SERVER = os.environ.get("BRISTLECONE_TEMPORAL_SERVER")
 # The servers of Temporal's older releases, from which the tests with the marker `older` migrate.

@@ -9,8 +9,8 @@ from temporalio.service import RPCError
 
 from harness.errors import RpcError
 
-# Seconds that any one wait may take by default.
-TIMEOUT = 90
+# The bound of every wait, in seconds. Only a failure takes this long, also on a slow and busy machine.
+TIMEOUT = 180
 
 
 def eventually(check, description, *, seconds=TIMEOUT, interval=0.1, retry_on=(AssertionError, RpcError)):

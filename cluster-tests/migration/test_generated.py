@@ -17,7 +17,7 @@ from damage import Entities
 from generated_players import CronPlayer, player
 from generated_programs import Application
 from generator import Damage, Neighbors, Stage, families, surroundings
-from harness import TIMEOUT, unique
+from harness import SEED, TIMEOUT, unique
 from harness.proxy import proxy
 from servers import temporal_server
 from test_blockers import ALLOW, blockers
@@ -33,9 +33,10 @@ async def test_a_few_seeds_end_as_their_twins(three_nodes, temporal):
     await Batch(three_nodes, temporal, SEEDS).run()
 
 
-@pytest.mark.long(rotates=False)
-@pytest.mark.parametrize("first", range(0, CAMPAIGN_SEEDS, BATCH_SEEDS), ids="from_{:03}".format)
-async def test_campaign(three_nodes, first):
+@pytest.mark.long
+@pytest.mark.parametrize("offset", range(0, CAMPAIGN_SEEDS, BATCH_SEEDS), ids="from_{:03}".format)
+async def test_campaign(three_nodes, offset):
+    first = (SEED - 1) * CAMPAIGN_SEEDS + offset
     # A shared Temporal would collect more than the 100 namespaces in which a plan looks for the sender of a signal.
     with temporal_server(settings=ALL_FEATURES) as temporal:
         await Batch(three_nodes, temporal, range(first, first + BATCH_SEEDS)).run()

@@ -12,7 +12,7 @@ from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from harness import ROOT, Cluster, until
 
-pytestmark = [pytest.mark.long(rotates=False), pytest.mark.timeout(2 * 3600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(2 * 3600)]
 
 
 @workflow.defn

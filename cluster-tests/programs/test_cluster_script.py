@@ -12,7 +12,7 @@ import urllib.request
 
 import pytest
 
-from harness import PROGRAM, ROOT, Endpoint, Process, eventually, free_port, inherited_variables, is_listening
+from harness import PROGRAM, ROOT, TIMEOUT, Endpoint, Process, eventually, free_port, inherited_variables, is_listening
 
 SCRIPT = ROOT / "scripts" / "cluster"
 STEPS = ROOT / "docs" / "examples" / "steps.py"
@@ -63,7 +63,7 @@ class LocalCluster(Endpoint):
 
         def get(url):
             request = urllib.request.Request(url, headers=headers)
-            with urllib.request.build_opener(*handlers).open(request, timeout=30) as response:
+            with urllib.request.build_opener(*handlers).open(request, timeout=TIMEOUT) as response:
                 return response.read().decode()
 
         assert "<base href=" in get(link)
@@ -117,7 +117,7 @@ def test_a_cluster_is_started_changed_stopped_and_deleted(cluster):
         assert cluster.status_of(first) == "WORKFLOW_EXECUTION_STATUS_COMPLETED"
         # Ctrl-C has the same handler, but SIGINT is ignored if a shell has started the tests in the background.
         up.send_signal(signal.SIGTERM)
-        assert up.wait(90) == 0
+        assert up.wait(TIMEOUT) == 0
     assert cluster.listening() == []
     cluster("clean")
     assert not cluster.directory.exists()
@@ -160,7 +160,7 @@ def test_failover_demo_finishes_after_the_workers_node_is_killed(cluster, tmp_pa
         assert re.search(r"node 1: .* \(not running\)", cluster("status", succeeds=False))
         cluster("start", "1")
         # A task that was handed to the killed node's poll is retried only after its timeout.
-        client.wait(180)
+        client.wait(TIMEOUT)
         # Not the exit status: the SDK's native threads can abort the interpreter while it finalizes.
         assert "36" in client.output().splitlines()
     eventually(lambda: cluster("status"), "a healthy cluster")

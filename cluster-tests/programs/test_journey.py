@@ -21,7 +21,7 @@ from temporalio.worker import Worker
 
 from harness import NODES, PROGRAM, ROOT, WORKFLOW_OPTIONS, Cluster, eventually, unique, until
 
-pytestmark = [pytest.mark.quick, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.quick
 
 CUSTOMER = SearchAttributeKey.for_keyword("Customer")
 # A task that a killed node was handing out is retried after this time.

@@ -15,7 +15,7 @@ import pytest
 
 from harness import PROGRAM, ROOT, TIMEOUT, Cluster, eventually, inherited_variables, node_ports, unique
 
-pytestmark = [pytest.mark.quick, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.quick
 
 LIST = ROOT / "docs" / "reference" / "stable.txt"
 SEPARATOR = " | "

@@ -8,7 +8,7 @@ SECONDS_MAX = 1200
 
 
 # Compiling the SDK takes many minutes.
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 @pytest.mark.timeout(SECONDS_MAX + 300)
 def test_the_sdks_workflows(plain):
     manifest = ROOT / "cluster-tests" / "sdk" / "rust" / "Cargo.toml"

@@ -17,8 +17,8 @@ use serde_json::Value;
 use tonic::{Code, Status};
 
 use crate::api::{Api, NAMESPACE, execution};
-use crate::cluster::RECOVERY_TIMEOUT;
-use crate::{Cluster, needs, until};
+use crate::wait::until;
+use crate::{Cluster, needs};
 
 /// Dynamic settings with which a closed run is archived and, with a retention of one second, purged within seconds.
 pub const FAST_SETTINGS: [&str; 5] = [
@@ -50,13 +50,10 @@ pub fn shared_directory(cluster: &mut Cluster) -> String {
 /// Enables history and visibility archival to `uri`, or to the default URI if that is empty, and sets the retention.
 ///
 /// # Panics
-/// Panics if the cluster does not accept that within [`RECOVERY_TIMEOUT`].
+/// Panics if the cluster does not accept that within [`TIMEOUT`](crate::wait::TIMEOUT).
 pub async fn enable(api: &Api, uri: &str, retention: Duration) {
     // A stall can make the check of the URI time out.
-    until("archival to be enabled", RECOVERY_TIMEOUT, || {
-        update(api, enabled(uri, retention))
-    })
-    .await;
+    until("archival to be enabled", || update(api, enabled(uri, retention))).await;
 }
 
 /// Returns the settings that [`enable`] applies.
@@ -157,9 +154,9 @@ pub async fn is_stored(api: &Api, workflow_id: &str, run_id: &str) -> bool {
 /// Waits until retention has purged a run.
 ///
 /// # Panics
-/// Panics if that takes longer than [`RECOVERY_TIMEOUT`].
+/// Panics if that takes longer than [`TIMEOUT`](crate::wait::TIMEOUT).
 pub async fn wait_purged(api: &Api, workflow_id: &str, run_id: &str) {
-    until("retention to purge a run", RECOVERY_TIMEOUT, || async {
+    until("retention to purge a run", || async {
         if is_stored(api, workflow_id, run_id).await {
             Err(workflow_id)
         } else {
@@ -173,9 +170,9 @@ pub async fn wait_purged(api: &Api, workflow_id: &str, run_id: &str) {
 /// `holds`, and returns that entry.
 ///
 /// # Panics
-/// Panics if that takes longer than [`RECOVERY_TIMEOUT`].
+/// Panics if that takes longer than [`TIMEOUT`](crate::wait::TIMEOUT).
 pub async fn wait_status(cluster: &Cluster, number: usize, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
-    until(what, RECOVERY_TIMEOUT, || async {
+    until(what, || async {
         let output = cluster.command(number, "archive", &["status", "--namespace", NAMESPACE, "-o", "json"]);
         let status: Value = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
         let namespace = &status["namespaces"][0];
@@ -191,7 +188,7 @@ pub async fn wait_status(cluster: &Cluster, number: usize, what: &str, holds: im
 /// Waits until no run is due for archival.
 ///
 /// # Panics
-/// Panics if that takes longer than [`RECOVERY_TIMEOUT`].
+/// Panics if that takes longer than [`TIMEOUT`](crate::wait::TIMEOUT).
 pub async fn wait_archived(cluster: &Cluster, number: usize) {
     wait_status(cluster, number, "an empty archival backlog", |status| {
         status["backlog"] == 0

@@ -6,11 +6,10 @@ use std::process::{Command, Output};
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
-use crate::cluster::RECOVERY_TIMEOUT;
 use crate::node::server_binary;
 use crate::object_store::ObjectStore;
-use crate::wait::until_costly;
-use crate::{Cluster, Node, until};
+use crate::wait::{until, until_costly};
+use crate::{Cluster, Node};
 
 /// Node flags for frequent restore points.
 pub const FAST_FLAGS: [&str; 2] = ["--set", "bristlecone.backupPointInterval=300ms"];
@@ -117,7 +116,7 @@ pub fn status(cluster: &Cluster) -> anyhow::Result<Value> {
 
 /// Waits until the output of `backup status` satisfies `condition`, and returns it.
 pub async fn wait_status(cluster: &Cluster, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
-    until_costly(what, RECOVERY_TIMEOUT, || async {
+    until_costly(what, || async {
         let status = status(cluster)?;
         ensure!(condition(&status), "{status:#}");
         Ok(status)
@@ -154,7 +153,7 @@ pub fn command_line(cluster: &Cluster, arguments: &[&str]) -> Command {
 
 /// Retries [`command`] until it succeeds, because an election can fail it.
 pub async fn wait_success(cluster: &Cluster, arguments: &[&str]) -> Output {
-    until(&arguments.join(" "), RECOVERY_TIMEOUT, || async {
+    until(&arguments.join(" "), || async {
         // Do not block this thread, which may run the test's workers.
         let mut command = command_line(cluster, arguments);
         let output = tokio::task::spawn_blocking(move || command.output()).await??;

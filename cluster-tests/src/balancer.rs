@@ -1,17 +1,15 @@
 //! HAProxy in front of a cluster, with the configuration from the operations guide.
 
-use std::time::Duration;
-
 use tokio::process::{Child, Command};
 
 use crate::node::free_port;
 use crate::scrape::get_at;
 use crate::secure::TlsClient;
-use crate::{Cluster, needs, until};
+use crate::wait::until;
+use crate::{Cluster, needs};
 
 const EXAMPLE: &str = include_str!("../../docs/examples/haproxy.cfg");
 const TWO_SITES_EXAMPLE: &str = include_str!("../../docs/examples/haproxy-two-sites.cfg");
-const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A running load balancer. Killed on drop.
 #[derive(Debug)]
@@ -72,7 +70,7 @@ impl Balancer {
     /// Waits until a node passes the balancer's check.
     pub async fn wait_ready(&self, number: usize) {
         let (host, port) = &self.probes[number - 1];
-        until("readiness", READY_TIMEOUT, || get_at(host, *port, "/readyz")).await;
+        until("readiness", || get_at(host, *port, "/readyz")).await;
     }
 }
 

@@ -21,10 +21,8 @@ use crate::needs;
 use crate::network::Network;
 use crate::node::{Location, Node, StartMode, free_port, server_binary};
 use crate::secure::{self, Certs, TlsClient};
-use crate::wait::{until, until_costly};
+use crate::wait::{TIMEOUT, until, until_limit};
 
-/// How long a cluster may take to become healthy after any fault.
-pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long leaders can stay unbalanced on a busy machine: after a second stall, a node does not lead for this long.
 const STALL_COOLDOWN: Duration = Duration::from_secs(120);
 /// Maximum number of nodes in a cluster created by [`Cluster::on_machines`].
@@ -321,12 +319,12 @@ impl Cluster {
 
     /// Waits until a node responds, and returns its status of the cluster.
     pub async fn wait_status(&self) -> ClusterStatusResponse {
-        until("the cluster status", RECOVERY_TIMEOUT, || self.status()).await
+        until("the cluster status", || self.status()).await
     }
 
     /// Waits until the given node responds, and returns the id of its cluster.
     pub async fn cluster_id(&self, number: usize) -> String {
-        let status = until("a status", RECOVERY_TIMEOUT, || self.status_of(number)).await;
+        let status = until("a status", || self.status_of(number)).await;
         status.cluster.expect("the status has a cluster record").cluster_id
     }
 
@@ -342,11 +340,11 @@ impl Cluster {
     /// Waits until every running node is a ready member, every shard is fully replicated, and leaders are balanced.
     ///
     /// # Panics
-    /// Panics if that takes longer than [`RECOVERY_TIMEOUT`].
+    /// Panics if that takes longer than [`TIMEOUT`].
     pub async fn wait_healthy(&mut self) {
         let running: Vec<String> = self.running_nodes().map(|node| node.location.api.clone()).collect();
         self.assert_no_node_exited();
-        until_costly("a healthy cluster", RECOVERY_TIMEOUT + STALL_COOLDOWN, || {
+        until_limit("a healthy cluster", TIMEOUT + STALL_COOLDOWN, || {
             self.check_health(&running)
         })
         .await;
@@ -506,7 +504,7 @@ impl Cluster {
 
     /// Waits until a Raft group has a leader and returns the leader's node number.
     pub async fn leader(&self, group_id: u64) -> usize {
-        until("a leader", RECOVERY_TIMEOUT, || async {
+        until("a leader", || async {
             let status = self.status().await?;
             let (leader, _) = leader_of(&status, group_id).ok_or_else(|| anyhow!("group {group_id} has no leader"))?;
             let member = status.members.iter().find(|member| member.node_id == leader);
@@ -523,7 +521,7 @@ impl Cluster {
 
     /// Splits a shard once, and returns the parent and the child. It waits for a move or a backup that is in the way.
     pub async fn split(&self, group_id: u64) -> (Shard, Shard) {
-        let shard = until("the shard", RECOVERY_TIMEOUT, || async {
+        let shard = until("the shard", || async {
             let shard = self
                 .status()
                 .await?
@@ -533,7 +531,7 @@ impl Cluster {
             shard.ok_or_else(|| anyhow!("there is no shard {group_id}"))
         })
         .await;
-        split_through(&self.addresses(), &shard, RECOVERY_TIMEOUT).await
+        split_through(&self.addresses(), &shard, TIMEOUT).await
     }
 
     /// Runs `bristlecone cluster …` against a node.
@@ -608,7 +606,7 @@ pub async fn split_through(addresses: &[String], shard: &Shard, time: Duration) 
         group_id: shard.group_id,
         generation: Some(shard.generation),
     };
-    until("a split", time, || async {
+    until_limit("a split", time, || async {
         let mut failure = anyhow!("no node accepts connections");
         for address in addresses {
             let Ok(channel) = connect(address).await else { continue };

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::time::Duration;
 
 use tokio::task::JoinSet;
 
@@ -11,7 +10,6 @@ use crate::probe::SignalTarget;
 use crate::wait::until;
 
 const WRITERS: usize = 192;
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Concurrent writers that each signal their own workflows as fast as the cluster responds.
 #[derive(Debug)]
@@ -50,7 +48,7 @@ impl Flood {
 
     /// Waits until a total of `signals` signals have been acknowledged.
     pub async fn wait_for(&self, signals: usize) {
-        until("flood progress", PROGRESS_TIMEOUT, || async {
+        until("flood progress", || async {
             let acknowledged = self.acknowledged.load(Ordering::Relaxed);
             if acknowledged as usize >= signals {
                 Ok(())

@@ -5,7 +5,7 @@
 //! [`ObjectStore`] holds archives and backups.
 //!
 //! # Contract
-//! Tests wait for conditions with a timeout ([`until`]) instead of sleeping. Dropping a cluster kills its processes
+//! Tests wait for conditions with a timeout ([`wait::until`]) instead of sleeping. Dropping a cluster kills its processes
 //! and deletes its directory. The directory is kept if the test has failed.
 
 // There are no unit tests. Without this, `cargo test --lib` would compile the crate a second time.
@@ -42,4 +42,3 @@ pub mod worker;
 pub use cluster::Cluster;
 pub use node::Node;
 pub use object_store::ObjectStore;
-pub use wait::{until, within};

@@ -16,12 +16,10 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::api::{Api, check_history, result};
-use crate::wait::{sleep_for, until};
+use crate::wait::{TIMEOUT, sleep_for, until};
 
 /// Signals per workflow.
 const SIGNALS: u32 = 3;
-/// A workflow that takes longer than this is considered stuck, even during a fault.
-const STUCK_AFTER: Duration = Duration::from_secs(90);
 
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Approximate duration of a workflow on a healthy cluster.
@@ -76,7 +74,7 @@ impl Load {
     pub fn start(name: &str, addresses: &[String], queues: &[&str]) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let done = Arc::new(AtomicU32::new(0));
-        let with_timeouts = |api: Api| api.with_timeouts(ATTEMPT_TIMEOUT, STUCK_AFTER);
+        let with_timeouts = |api: Api| api.with_timeouts(ATTEMPT_TIMEOUT, TIMEOUT);
         let apis: Vec<Api> = Api::per_node(addresses).into_iter().map(with_timeouts).collect();
         let writer = |(number, (queue, api)): (usize, (&str, &Api))| {
             let prefix = format!("load-{name}-{number}");
@@ -135,7 +133,7 @@ impl Load {
     /// Waits until another `more` workflows have completed.
     pub async fn wait_for(&self, more: u32) {
         let goal = self.done() + more;
-        until("load progress", STUCK_AFTER, || async {
+        until("load progress", || async {
             if self.done() >= goal { Ok(()) } else { Err(self.done()) }
         })
         .await;

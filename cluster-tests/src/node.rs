@@ -5,12 +5,10 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cluster::RECOVERY_TIMEOUT;
 use crate::disk::Disk;
 use crate::needs;
 use crate::wait::until;
@@ -146,7 +144,7 @@ impl Node {
 
     /// Waits until the log contains `text`. A node logs in the background, so a line can lag behind its event.
     pub async fn wait_for_log(&self, text: &str) {
-        until(&format!("{} to log {text:?}", self.name), RECOVERY_TIMEOUT, || async {
+        until(&format!("{} to log {text:?}", self.name), || async {
             let log = self.log();
             if log.contains(text) { Ok(()) } else { Err(log) }
         })
@@ -274,14 +272,14 @@ impl Node {
     /// Sends SIGTERM and waits up to 30 seconds for the process to exit.
     pub async fn stop(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.wait_for_exit(Duration::from_secs(30)).await
+        self.wait_for_exit().await
     }
 
-    /// Waits for the process to exit. Panics if that takes longer than `time`.
-    pub async fn wait_for_exit(&mut self, time: Duration) -> ExitStatus {
+    /// Waits for the process to exit.
+    pub async fn wait_for_exit(&mut self) -> ExitStatus {
         let name = self.name.clone();
         let mut process = self.process.take().expect("node is running");
-        until(&format!("{name} to exit"), time, || {
+        until(&format!("{name} to exit"), || {
             let status = process.try_wait();
             async move { status.expect("poll the process").ok_or("still running") }
         })

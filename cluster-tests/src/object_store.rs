@@ -24,7 +24,6 @@ use crate::network::Network;
 
 /// The bucket or container that every server has.
 pub const BUCKET: &str = "bucket";
-const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout of one request to a server that is starting.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -20,6 +20,7 @@ use tonic::Code;
 use crate::api::Api;
 use crate::cluster::shard_of;
 use crate::load::load_divisor;
+use crate::wait::TIMEOUT;
 
 /// Number of signals after which a writer switches to a new workflow.
 const SIGNALS_MAX: u32 = 1_000;
@@ -203,9 +204,9 @@ impl Probes {
         latencies
     }
 
-    /// Waits until every shard responds steadily. Panics if that takes longer than `time`.
-    pub async fn wait_until_responsive(&self, time: Duration) {
-        let end = Instant::now() + time;
+    /// Waits until every shard responds steadily.
+    pub async fn wait_until_responsive(&self) {
+        let end = Instant::now() + TIMEOUT;
         let mut steady_since = Instant::now();
         loop {
             // Look at the shards before the clock, because a late wake-up alone must not count as a steady period.

@@ -8,7 +8,6 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
@@ -18,8 +17,6 @@ use crate::needs;
 use crate::secure::TlsClient;
 use crate::wait::within;
 
-/// How long a program may take to reply or to exit. Only a stuck workflow takes this long.
-const TIMEOUT: Duration = Duration::from_secs(180);
 /// How much of a program's log a failed test prints.
 const LOG_LINES: usize = 30;
 
@@ -85,7 +82,7 @@ impl Program {
 
     /// Returns the next reply. Panics if the program fails.
     pub async fn reply(&mut self) -> String {
-        let reply = within(&self.name, TIMEOUT, self.replies.recv()).await;
+        let reply = within(&self.name, self.replies.recv()).await;
         reply.unwrap_or_else(|| panic!("{} has failed", self.name))
     }
 
@@ -96,7 +93,7 @@ impl Program {
             while self.replies.recv().await.is_some() {}
             self.process.wait().await.expect("wait for the program")
         };
-        let status = within(&self.name, TIMEOUT, exit).await;
+        let status = within(&self.name, exit).await;
         assert!(status.success(), "{} exited with {status}", self.name);
     }
 }

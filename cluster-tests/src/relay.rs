@@ -17,7 +17,6 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use http::{HeaderMap, Request, Response};
 use http_body_util::{BodyExt, Full};
-use rand::RngExt;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -28,6 +27,7 @@ use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
+use crate::mode;
 use crate::wait::sleep_for;
 
 /// Maximum number of duplicates per request.
@@ -142,7 +142,7 @@ impl Proxy {
         let body = body.collect().await?.to_bytes();
         let rpc = parts.uri.path().rsplit('/').next().unwrap_or_default().to_string();
         let extra = if self.state.duplicate && is_mutating(&rpc) {
-            rand::rng().random_range(1..=COPIES_MAX)
+            mode::choose(1..=COPIES_MAX)
         } else {
             0
         };
@@ -152,7 +152,7 @@ impl Proxy {
                 let late = if copy == 0 {
                     0
                 } else {
-                    rand::rng().random_range(0..=COPY_DELAY_MS_MAX)
+                    mode::choose(0..=COPY_DELAY_MS_MAX)
                 };
                 let sent = deliver(Arc::clone(&self.state), node.clone(), parts.clone(), body.clone(), late);
                 // Spawned, so that delivery continues if the caller goes away.

@@ -7,7 +7,6 @@ use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_storage::state::{RocksOptions, RocksStore, keys, state_hash};
 use futures::future::join_all;
 
-use crate::cluster::RECOVERY_TIMEOUT;
 use crate::wait::until;
 use crate::{Cluster, Node};
 
@@ -22,10 +21,7 @@ impl Cluster {
     /// Panics if the replicas differ or a node does not stop cleanly.
     pub async fn assert_equal_replicas(&mut self) {
         for attempt in 1.. {
-            let status = until("replicas with equal entries", RECOVERY_TIMEOUT, || {
-                self.status_if_entries_equal()
-            })
-            .await;
+            let status = until("replicas with equal entries", || self.status_if_entries_equal()).await;
             for exit in join_all(self.running_nodes().map(Node::stop)).await {
                 assert!(exit.success(), "a node stopped with {exit}");
             }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Output};
 
-use crate::cluster::{Cluster, RECOVERY_TIMEOUT};
+use crate::cluster::Cluster;
 use crate::node::{Location, StartMode, server_binary};
 use crate::wait::until;
 
@@ -58,7 +58,7 @@ impl Cluster {
     /// Ends any hold. A restored cluster takes over without the bucket, and so without waiting for its source.
     /// It then stops a source that still runs, and becomes the cluster whose backups a restore uses by default.
     pub async fn resume(&self) {
-        until("the cluster to resume", RECOVERY_TIMEOUT, || async {
+        until("the cluster to resume", || async {
             let mut output = self.cli(1, &["resume", "--delete-expired"]);
             let message = String::from_utf8_lossy(&output.stderr).into_owned();
             let owner = message.split_once(" owns the workflows");

@@ -1,11 +1,9 @@
 //! A minimal HTTP client for a local node's metrics and health endpoints.
 
+use crate::wait::until_costly;
 use anyhow::{Context, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-
-use crate::cluster::RECOVERY_TIMEOUT;
-use crate::wait::until_costly;
 
 /// Sends a GET request and returns the response body.
 ///
@@ -50,7 +48,7 @@ pub async fn has_problem(port: u16, kind: &str) -> Option<bool> {
 /// # Panics
 /// Panics if that takes too long.
 pub async fn wait_for_problem(port: u16, kind: &str, is_expected: bool) {
-    until_costly(&format!("the gauge of {kind}"), RECOVERY_TIMEOUT, || async {
+    until_costly(&format!("the gauge of {kind}"), || async {
         let found = has_problem(port, kind).await;
         if found == Some(is_expected) { Ok(()) } else { Err(found) }
     })

@@ -6,31 +6,45 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+/// The bound of every wait. Only a failure takes this long, also on a slow and busy machine.
+pub const TIMEOUT: Duration = Duration::from_secs(180);
+
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const COSTLY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Retries `attempt` until it succeeds, and returns its value.
 ///
 /// # Panics
-/// Panics with the last error if no attempt succeeds within `time`.
-pub async fn until<T, E, F, W>(what: &str, time: Duration, attempt: F) -> T
+/// Panics with the last error if no attempt succeeds within [`TIMEOUT`].
+pub async fn until<T, E, F, W>(what: &str, attempt: F) -> T
 where
     E: Debug,
     F: FnMut() -> W,
     W: Future<Output = Result<T, E>>,
 {
-    poll(POLL_INTERVAL, what, time, attempt).await
+    poll(POLL_INTERVAL, what, TIMEOUT, attempt).await
 }
 
 /// Like [`until`], for an attempt that starts a process or calls every node. It retries less often, to leave the CPU
 /// to the nodes, so it can miss a condition that holds only briefly.
-pub async fn until_costly<T, E, F, W>(what: &str, time: Duration, attempt: F) -> T
+pub async fn until_costly<T, E, F, W>(what: &str, attempt: F) -> T
 where
     E: Debug,
     F: FnMut() -> W,
     W: Future<Output = Result<T, E>>,
 {
-    poll(COSTLY_POLL_INTERVAL, what, time, attempt).await
+    poll(COSTLY_POLL_INTERVAL, what, TIMEOUT, attempt).await
+}
+
+/// Like [`until_costly`], for work that grows with a test's data or includes one of the server's own delays.
+pub async fn until_limit<T, E, F, W>(what: &str, limit: Duration, attempt: F) -> T
+where
+    E: Debug,
+    F: FnMut() -> W,
+    W: Future<Output = Result<T, E>>,
+{
+    assert!(limit >= TIMEOUT, "a wait may not be shorter than the shared bound");
+    poll(COSTLY_POLL_INTERVAL, what, limit, attempt).await
 }
 
 async fn poll<T, E, F, W>(interval: Duration, what: &str, time: Duration, mut attempt: F) -> T
@@ -56,11 +70,16 @@ where
 /// Awaits `work` and returns its output.
 ///
 /// # Panics
-/// Panics if it takes longer than `time`.
-pub async fn within<T>(what: &str, time: Duration, work: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(time, work).await {
+/// Panics if it takes longer than [`TIMEOUT`].
+pub async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
+    within_limit(what, TIMEOUT, work).await
+}
+
+/// Like [`within`], for work that one of the server's own timeouts would end too. `limit` must be below that timeout.
+pub async fn within_limit<T>(what: &str, limit: Duration, work: impl Future<Output = T>) -> T {
+    match tokio::time::timeout(limit, work).await {
         Ok(outcome) => outcome,
-        Err(_) => panic!("{what} did not finish within {time:?}"),
+        Err(_) => panic!("{what} did not finish within {limit:?}"),
     }
 }
 

@@ -2,19 +2,16 @@
 //!
 //! The two load programs check their own workflows and every gRPC attempt, and exit with an error if one failed.
 
-use std::time::Duration;
-
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::balancer::Balancer;
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::program::Program;
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{until, until_costly};
 use bristlecone_proto::{FEATURE_LEVEL_MAX as OLD, FEATURE_LEVEL_TEST as NEW};
 use bristlecone_tier::tier;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
 /// The task queues of the load programs.
 const QUEUES: [&str; 2] = ["restarts-go", "restarts-python"];
 
@@ -32,7 +29,7 @@ async fn rolling_restarts_behind_haproxy() {
 }
 
 /// Upgrades to the test-only feature level, rolls back, upgrades again and finalizes.
-#[tier(long, in_memory, slow, no_rotation, needs(go_sdk, haproxy, python_sdk))]
+#[tier(long, in_memory, slow, needs(go_sdk, haproxy, python_sdk))]
 async fn rolling_upgrade_behind_haproxy() {
     let mut deployment = Deployment::start("upgrade").await;
     for level in [NEW, OLD, NEW] {
@@ -47,7 +44,7 @@ async fn rolling_upgrade_behind_haproxy() {
             }
         }
     }
-    until("the members' records", TIMEOUT, || async {
+    until("the members' records", || async {
         let members = deployment.cluster.status().await?.members;
         ensure!(
             members.iter().all(|member| member.feature_level_max == NEW),
@@ -135,7 +132,7 @@ impl Deployment {
         let api = &self.api;
         for (queue, before) in QUEUES.iter().zip(&mut self.completed) {
             let query = format!("TaskQueue = '{queue}' AND ExecutionStatus = 'Completed'");
-            *before = until_costly(&format!("progress on {queue}"), TIMEOUT, || async {
+            *before = until_costly(&format!("progress on {queue}"), || async {
                 let now = api.count(&query).await?;
                 ensure!(now > *before, "{now} workflows have completed");
                 Ok(now)
@@ -148,7 +145,7 @@ impl Deployment {
     async fn finish(self) -> Cluster {
         // Wait until clients poll every node again. They return to the most recently restarted node only when their
         // existing connections reach the maximum connection age.
-        until("polls on every node", TIMEOUT, || async {
+        until("polls on every node", || async {
             let status = self.cluster.status().await?;
             let polls: Vec<u64> = status
                 .nodes
@@ -174,7 +171,7 @@ impl Deployment {
 
 /// Repeats `cluster upgrade finalize` on node 2 until it prints `expected`.
 async fn wait_finalize(cluster: &Cluster, expected: &str) {
-    until(expected, TIMEOUT, || async {
+    until(expected, || async {
         let output = cluster.cli(2, &["upgrade", "finalize"]);
         let text = String::from_utf8([output.stdout, output.stderr].concat())?;
         ensure!(text.contains(expected), "{text}");
@@ -188,7 +185,7 @@ async fn assert_refused(cluster: &mut Cluster, number: usize, message: &str) {
     let node = cluster.node(number);
     node.install(OLD);
     node.start().expect("spawn the server");
-    let status = node.wait_for_exit(TIMEOUT).await;
+    let status = node.wait_for_exit().await;
     let log = node.log();
     assert!(
         !status.success() && log.lines().last().is_some_and(|line| line.contains(message)),

@@ -7,6 +7,7 @@ The accounts whose ids begin with `go-` are run by sdk/go/accounts.
 
 import asyncio
 import itertools
+import os
 import random
 import sys
 import time
@@ -136,15 +137,16 @@ class Bank:
         for account in self.accounts:
             options["task_queue"] = "bank-go" if account.startswith("go-") else QUEUE
             await retry(lambda a=account: self.client.start_workflow(Account.run, id=a, **options))
-        self.senders = [asyncio.create_task(self.send()) for _ in range(SENDERS)]
+        choices = random.Random(os.environ.get("BRISTLECONE_SEED", "1"))
+        self.senders = [asyncio.create_task(self.send(choices)) for _ in range(SENDERS)]
 
-    async def send(self) -> None:
+    async def send(self, choices: random.Random) -> None:
         # The SDK reports a cancelled update as an ordinary error, so cancellation alone would not end this loop.
         while asyncio.current_task() in self.senders:
             number = next(self.numbers)
-            source, to = random.sample(self.accounts, 2)
+            source, to = choices.sample(self.accounts, 2)
             account, began = self.client.get_workflow_handle(source), time.time_ns()
-            payment = Payment(f"payment-{number}", to, random.randint(1, 100))
+            payment = Payment(f"payment-{number}", to, choices.randint(1, 100))
             try:
                 if number % 2:
                     await account.signal(Account.pay, payment)

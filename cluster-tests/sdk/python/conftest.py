@@ -30,14 +30,14 @@ FEATURES = (
 )
 
 # Default test timeout in seconds. A test overrides it with its `timeout_seconds` attribute.
-TEST_TIMEOUT = 120
+TEST_TIMEOUT = 2 * harness.TIMEOUT
 # Seconds that the cluster may take to settle after a restart. A node that stalls twice does not lead for two minutes.
-SETTLE_TIMEOUT = 210
+SETTLE_TIMEOUT = harness.TIMEOUT + 120
 # Seconds without a change after which the cluster counts as settled. Nodes choose task queue brokers twice a second.
 SETTLE_QUIET_PERIOD = 1.5
 
 # Here, an error in a condition fails the test at once.
-until = functools.partial(harness.until, seconds=60, interval=0.05, retry_on=())
+until = functools.partial(harness.until, interval=0.05, retry_on=())
 
 # For each run, the sandbox imports the test module that defines the workflow. It must not import these again.
 SandboxRestrictions.default.passthrough_modules.update({"conftest", "harness"})
@@ -108,7 +108,7 @@ async def worker(worker_client, name):
 def settled_terms():
     """Returns each shard's Raft term, or None if the cluster is unhealthy or a leadership transfer is still due."""
     command = [PROGRAM, "cluster", "status", "--allow-too-few-nodes", "--output=json", f"--address={','.join(NODES)}"]
-    result = subprocess.run(command, capture_output=True, timeout=60)
+    result = subprocess.run(command, capture_output=True, timeout=harness.TIMEOUT)
     if result.returncode != 0:
         return None
     shards = [group for group in json.loads(result.stdout)["groups"] if group["kind"] == "shard"]

@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from temporalio.common import Priority
 from temporalio.service import RPCStatusCode as Code
 
-from harness import PROGRAM
+from harness import PROGRAM, TIMEOUT
 from test_deployments import Api, fails
 from test_settings import server
 
@@ -179,4 +179,4 @@ async def test_the_keys_of_the_served_release_are_known(tmp_path):
     ]
     file = tmp_path / "settings.yaml"
     file.write_text("".join(f"{key}:\n  - value: 1\n" for key in keys))
-    subprocess.run([PROGRAM, "config", "validate", file], check=True, timeout=60)
+    subprocess.run([PROGRAM, "config", "validate", file], check=True, timeout=TIMEOUT)

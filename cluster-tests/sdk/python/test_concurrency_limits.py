@@ -14,7 +14,7 @@ from temporalio.service import RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from conftest import NODES, rpc_error, until
-from harness import PROGRAM
+from harness import PROGRAM, TIMEOUT
 
 
 class Meter:
@@ -50,7 +50,7 @@ class FanOut:
 async def limit(*arguments):
     """Runs `task-queue limit` and returns its JSON output, or None if it fails."""
     command = [PROGRAM, "task-queue", "limit", *arguments, "--output=json", f"--address={NODES[0]}"]
-    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=60)
+    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=TIMEOUT)
     return json.loads(done.stdout) if done.returncode == 0 else None
 
 

@@ -11,7 +11,7 @@ from datetime import timedelta
 import pytest
 
 from conftest import NODES
-from harness import PROGRAM, Cluster, eventually, free_port, inherited_variables, start_dev_server
+from harness import PROGRAM, TIMEOUT, Cluster, eventually, free_port, inherited_variables, start_dev_server
 from harness.preload import preload, skewed_clock
 
 CANARY = "canary"
@@ -27,7 +27,8 @@ ENVIRONMENT = inherited_variables() | SECRETS
 
 def run(*arguments, environment=None, open_files=None):
     command = limited([PROGRAM, *map(str, arguments)], open_files)
-    return subprocess.run(command, env=ENVIRONMENT | (environment or {}), capture_output=True, text=True, timeout=90)
+    variables = ENVIRONMENT | (environment or {})
+    return subprocess.run(command, env=variables, capture_output=True, text=True, timeout=TIMEOUT)
 
 
 def limited(command, open_files):

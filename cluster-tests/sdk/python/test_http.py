@@ -6,13 +6,14 @@ import json
 import re
 from urllib.parse import quote, urlencode
 
-from conftest import HTTP_ADDRESS, TEST_TIMEOUT, until
+from conftest import HTTP_ADDRESS, until
+from harness import TIMEOUT
 
 DEFAULT = "/api/v1/namespaces/default"
 
 
 def send(method, path, body, headers):
-    connection = http.client.HTTPConnection(HTTP_ADDRESS, timeout=60)
+    connection = http.client.HTTPConnection(HTTP_ADDRESS, timeout=TIMEOUT)
     try:
         connection.request(method, path, json.dumps(body) if isinstance(body, dict) else body, headers)
         response = connection.getresponse()
@@ -30,7 +31,7 @@ async def call_raw(path, body=None, method=None, **headers):
         response = send(method, path, body, headers)
         return response[0] != 503 and response
 
-    return await until(final_response, seconds=TEST_TIMEOUT)
+    return await until(final_response)
 
 
 async def call(*arguments, **options):

@@ -23,8 +23,8 @@ from temporalio.client import WorkflowFailureError
 from temporalio.service import RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
-from conftest import HTTP_ADDRESS, TEST_TIMEOUT, rpc_error, until
-from harness import free_port
+from conftest import HTTP_ADDRESS, rpc_error, until
+from harness import TIMEOUT, free_port
 from test_deployments import Api
 from test_nexus_endpoints import UNKNOWN, to_queue, to_url
 from test_nexus_operations import create_endpoint, delete_endpoint
@@ -52,7 +52,7 @@ async def post(path, body=b"", headers=None, method="POST", address=HTTP_ADDRESS
     """Sends a request, and repeats it while an election makes the node unavailable."""
 
     def send():
-        connection = http.client.HTTPConnection(address, timeout=90)
+        connection = http.client.HTTPConnection(address, timeout=TIMEOUT)
         try:
             connection.request(method, path, body, headers or {})
             response = connection.getresponse()
@@ -64,7 +64,7 @@ async def post(path, body=b"", headers=None, method="POST", address=HTTP_ADDRESS
         reply = send()
         return reply.status != 503 and reply
 
-    return await until(final_reply, seconds=TEST_TIMEOUT)
+    return await until(final_reply)
 
 
 class Handler:

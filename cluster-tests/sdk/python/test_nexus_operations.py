@@ -33,7 +33,7 @@ from temporalio.service import RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from conftest import rpc_error, tolerating, until
-from harness import free_port
+from harness import TIMEOUT, free_port
 from test_settings import server
 
 
@@ -316,7 +316,7 @@ class ExternalShop(BaseHTTPRequestHandler):
         }
         [callback] = parse_qs(url.query)["callback"]
         direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        direct.open(urllib.request.Request(callback, b'"early"', headers), timeout=60).close()
+        direct.open(urllib.request.Request(callback, b'"early"', headers), timeout=TIMEOUT).close()
         self.respond(201, json.dumps({"token": "token", "state": "running"}).encode())
 
     def respond(self, status, body):

@@ -61,7 +61,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from conftest import NODES, rpc_error, until, wait_until_settled
-from harness import PROGRAM
+from harness import PROGRAM, TIMEOUT
 
 
 @activity.defn
@@ -449,7 +449,7 @@ async def test_stops_a_running_batch(client, name):
     assert await running() > 0, "the job ran to its end"
 
 
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 async def test_batch_signals_each_workflow_once_despite_node_kills(cluster, clients, name):
     """Kills each node in turn while a job signals 1,000 workflows. Each workflow must be signalled exactly once."""
     count = 1000
@@ -483,9 +483,6 @@ async def test_batch_signals_each_workflow_once_despite_node_kills(cluster, clie
             return len(of_type(events, EventType.EVENT_TYPE_WORKFLOW_EXECUTION_SIGNALED))
 
     assert set(await asyncio.gather(*(signals(handle) for handle in handles))) == {1}
-
-
-test_batch_signals_each_workflow_once_despite_node_kills.timeout_seconds = 300
 
 
 # ---------------------------------------------------------------- deletion
@@ -576,13 +573,10 @@ async def test_deleting_a_namespace_removes_all_its_rows(cluster, client, client
         await asyncio.gather(*(asyncio.to_thread(cluster.restart, node) for node in (1, 2, 3)))
 
 
-test_deleting_a_namespace_removes_all_its_rows.timeout_seconds = 300
-
-
 def count_rows(data_dir, namespace_id):
     """Returns the number of rows per table that a stopped node stores for a namespace."""
     command = [PROGRAM, "debug", "rows", "--data-dir", data_dir, "--namespace-id", namespace_id]
-    out = subprocess.run([*command, "-o", "json"], check=True, capture_output=True, timeout=60).stdout
+    out = subprocess.run([*command, "-o", "json"], check=True, capture_output=True, timeout=TIMEOUT).stdout
     return {name: count for name, count in json.loads(out).items() if name not in ("runs", "history", "others")}
 
 

@@ -23,7 +23,7 @@ from temporalio.api.workflowservice.v1 import (
 from temporalio.service import RPCStatusCode
 
 from conftest import NODES, make_worker, rpc_error
-from harness import free_port
+from harness import TIMEOUT, free_port
 from test_settings import server
 from workflows import Greeting
 
@@ -36,7 +36,7 @@ async def send(address, method, request, service="temporal.api.workflowservice.v
     """Sends encoded bytes, from which the SDK would remove unknown fields. Returns the error's message, if any."""
     async with grpc.aio.insecure_channel(address, options=[("grpc.enable_http_proxy", 0)]) as channel:
         try:
-            await channel.unary_unary(f"/{service}/{method}")(request, timeout=30)
+            await channel.unary_unary(f"/{service}/{method}")(request, timeout=TIMEOUT)
         except grpc.aio.AioRpcError as error:
             assert error.code() == grpc.StatusCode.INVALID_ARGUMENT, error
             return error.details()
@@ -57,7 +57,7 @@ def rate_limit(queue, extra):
 
 
 def counts(port):
-    page = OPENER.open(f"http://127.0.0.1:{port}/metrics", timeout=10).read().decode()
+    page = OPENER.open(f"http://127.0.0.1:{port}/metrics", timeout=TIMEOUT).read().decode()
     found = re.findall(r'^service_fields_not_honored\{field="(.*)",treatment="(.*)"\} (\d+)', page, re.MULTILINE)
     return {(field, treatment): int(count) for field, treatment, count in found}
 
@@ -114,10 +114,10 @@ async def test_other_fields_are_counted_and_logged_once_and_workers_cause_no_war
 
         url = f"http://127.0.0.1:{http}/api/v1/namespaces/default/workflows"
         for query in ["pretty&pageSize=1", "pagesize=1"]:
-            await asyncio.to_thread(OPENER.open, f"{url}?{query}", timeout=30)
+            await asyncio.to_thread(OPENER.open, f"{url}?{query}", timeout=TIMEOUT)
         for body in [{"noSuchField": 1}, {"timeSkippingStatePropagation": {}}]:
             with pytest.raises(urllib.error.HTTPError, match="400"):
-                await asyncio.to_thread(OPENER.open, f"{url}/{name}", json.dumps(body).encode(), timeout=30)
+                await asyncio.to_thread(OPENER.open, f"{url}/{name}", json.dumps(body).encode(), timeout=TIMEOUT)
 
         assert {key: count for key, count in counts(metrics).items() if key[1] != "hint"} == {
             ("StartWorkflowExecutionRequest", "unknown"): 3,

@@ -163,7 +163,3 @@ async def test_rollout_and_rollback_send_no_task_to_a_wrong_version(cluster, cli
             assert await builds_that_started_tasks(handle) == {build}
         # Leaders are moving back to the restarted node.
         await asyncio.gather(*(tolerating(RPCStatusCode.NOT_FOUND, it.terminate()) for it in [*pinned, *upgrading]))
-
-
-# A stall while a node is down stops the whole cluster, and workers then back off.
-test_rollout_and_rollback_send_no_task_to_a_wrong_version.timeout_seconds = 300

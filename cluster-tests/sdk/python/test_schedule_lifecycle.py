@@ -17,7 +17,7 @@ from temporalio.client import (
 from temporalio.service import RPCStatusCode
 
 from conftest import rpc_error, until
-from harness import PROGRAM, free_port
+from harness import PROGRAM, TIMEOUT, free_port
 from test_schedules import every, greeting, wait_for_actions
 from test_settings import counter, server
 
@@ -126,7 +126,7 @@ async def test_a_pause_drops_the_actions_that_wait_for(cause, name):
 
         def cluster(verb):
             if cause == "hold":
-                subprocess.run([PROGRAM, "cluster", verb, f"--address={process.address}"], check=True, timeout=60)
+                subprocess.run([PROGRAM, "cluster", verb, f"--address={process.address}"], check=True, timeout=TIMEOUT)
 
         schedule = Schedule(greeting(name), every(1), ALLOW_ALL, ScheduleState(paused=True))
         handle = await client.create_schedule(name, schedule)
@@ -147,7 +147,7 @@ async def test_an_idle_period_that_ends_during_a_stop_starts_again(stop, resume,
     async with server(*settings) as (client, process):
 
         def run(command):
-            subprocess.run([PROGRAM, *command.split(), f"--address={process.address}"], check=True, timeout=60)
+            subprocess.run([PROGRAM, *command.split(), f"--address={process.address}"], check=True, timeout=TIMEOUT)
 
         # The grace period of this first stop keeps the schedule until the second one, however slow the machine is.
         run(stop)

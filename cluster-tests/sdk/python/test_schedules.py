@@ -130,10 +130,6 @@ async def test_triggers_and_backfills(client, worker, name):
     await handle.delete()
 
 
-# One worker runs all 302 workflows, which takes more than a minute on a saturated machine.
-test_triggers_and_backfills.timeout_seconds = 300
-
-
 async def test_pausing_and_limited_actions(client, worker, name):
     limited = ScheduleState(paused=True, limited_actions=True, remaining_actions=2)
     handle = await client.create_schedule(name, Schedule(action=greeting(name), spec=every(1), state=limited))

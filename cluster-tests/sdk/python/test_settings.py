@@ -23,7 +23,7 @@ from temporalio.service import RPCStatusCode
 from temporalio.worker import Worker
 
 from conftest import make_worker, rpc_error, until
-from harness import DevServer, free_port
+from harness import TIMEOUT, DevServer, free_port
 from test_operations import describe, events_of
 from test_schedules import every, greeting, wait_for_actions
 from workflows import Greeting, Retries, Timers
@@ -39,7 +39,7 @@ async def server(*settings, flags=()):
 
 def counter(port, name, labels='namespace="default"'):
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(f"http://127.0.0.1:{port}/metrics", timeout=10) as page:
+    with opener.open(f"http://127.0.0.1:{port}/metrics", timeout=TIMEOUT) as page:
         series = dict(line.rsplit(" ", 1) for line in page.read().decode().splitlines() if " " in line)
     value = series.get(f"{name}{{{labels}}}" if labels else name)
     return value and int(value)
@@ -176,7 +176,7 @@ async def test_limits_batch_executions_and_fairness_weight_overrides(name):
         assert (await rpc_error(set_weight("b")))[0] == RPCStatusCode.INVALID_ARGUMENT
 
 
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 async def test_shorter_retention_applies_to_already_closed_workflows(name):
     async with server("system.namespaceMinRetentionLocal=1s", "bristlecone.retentionGracePeriod=0s") as (client, _):
         await client.start_workflow("Idle", id="open", task_queue=name)
@@ -189,9 +189,6 @@ async def test_shorter_retention_applies_to_already_closed_workflows(name):
             return (await client.count_workflows()).count == 1
 
         # The retention sweep runs once a minute.
-        await until(is_swept, seconds=190)
+        await until(is_swept, seconds=TIMEOUT + 120)
         assert [run.id async for run in client.list_workflows()] == ["open"]
         assert (await rpc_error(events_of(client, "closed", closed.result_run_id)))[0] == RPCStatusCode.NOT_FOUND
-
-
-test_shorter_retention_applies_to_already_closed_workflows.timeout_seconds = 240

@@ -316,9 +316,6 @@ async def test_priorities_are_strict_and_keys_are_fair(client, worker_client, na
     assert 8 <= order[1:41].count("few") <= 12, "the light key gets a quarter of the dispatches"
 
 
-test_priorities_are_strict_and_keys_are_fair.timeout_seconds = 180
-
-
 async def test_fairness_key_is_not_blocked_by_another_keys_backlog(client, clients, name):
     """One key has more tasks than the shards can offer and is rate limited. A later key must not wait behind it."""
     flood = 2_400

@@ -209,7 +209,7 @@ async def test_the_list_stays_complete_while_each_node_fails(cluster, client, wo
         await asyncio.to_thread(cluster.restart, node)
 
 
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 async def test_a_queue_falls_behind_and_another_becomes_idle():
     async with server() as (client, _):
         api, address = Api(client, "q"), client.service_client.config.target_host

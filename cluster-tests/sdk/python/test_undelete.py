@@ -18,7 +18,7 @@ from temporalio.client import Client
 from temporalio.service import RPCStatusCode
 
 from conftest import NODES, make_worker, rpc_error
-from harness import PROGRAM
+from harness import PROGRAM, TIMEOUT
 from test_operations import events_of, of_type, register, wait_for_namespace_removal
 from test_settings import server
 from workflows import Greeting
@@ -33,7 +33,7 @@ async def undelete(namespace, verb="undelete"):
     """Runs `namespace undelete` and returns its error output, which is empty on success."""
     command = [PROGRAM, "namespace", verb, "--namespace", namespace, "--address", NODES[1]]
     command += ["--yes"] if verb == "soft-delete" else []
-    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=30)
+    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=TIMEOUT)
     errors = "\n".join(line for line in done.stderr.splitlines() if "This stops namespace" not in line)
     assert done.returncode == (1 if errors else 0)
     return errors
@@ -127,7 +127,7 @@ async def test_the_admin_of_a_namespace_sees_and_undoes_its_soft_deletion(tmp_pa
         async def run(key, *arguments):
             address = client.service_client.config.target_host
             command = [PROGRAM, *arguments, f"--address={address}", f"--api-key={key}", "--tls=false"]
-            return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=30)
+            return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=TIMEOUT)
 
         key = (await run(root, "auth", "key", "create", "team", "--role=admin", "--namespace=default")).stdout.strip()
         (await run(key, "namespace", "soft-delete", "--namespace=default", "--yes")).check_returncode()

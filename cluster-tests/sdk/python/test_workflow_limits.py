@@ -26,7 +26,7 @@ from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from conftest import NODES, until
-from harness import IS_FULL, PROGRAM, DevServer, free_port, launch_environment
+from harness import IS_FULL, PROGRAM, TIMEOUT, DevServer, free_port, launch_environment
 from test_settings import counter
 
 QUEUE = "limited"
@@ -138,7 +138,7 @@ class Shop:
         """Runs `workflow limit` and returns its JSON output, or None if it fails or the broker is counting."""
         command = [PROGRAM, "workflow", "limit", *arguments, "-n", self.client.namespace, "--output=json"]
         command.append(f"--address={self.client.service_client.config.target_host}")
-        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=60)
+        done = await asyncio.to_thread(subprocess.run, command, capture_output=True, timeout=TIMEOUT)
         return json.loads(done.stdout) if done.returncode == 0 else None
 
     async def set(self, *arguments):

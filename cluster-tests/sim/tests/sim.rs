@@ -116,7 +116,7 @@ fn scenarios_pass() {
 }
 
 /// Tests the scenarios and not the server.
-#[tier(long, background, slow, no_rotation)]
+#[tier(long, background, slow)]
 fn scenarios_detect_their_planted_bugs() {
     let mut missed = Vec::new();
     for &(name, bug) in scenarios::ALL {
@@ -130,7 +130,7 @@ fn scenarios_detect_their_planted_bugs() {
     assert!(missed.is_empty(), "{missed:#?}");
 }
 
-#[tier(long, background, slow, no_rotation)]
+#[tier(long, background, slow)]
 fn fifty_nodes_settle() {
     let status = Command::new(PROGRAM)
         .args(["scenario", "--name", "fifty-nodes"])
@@ -139,7 +139,7 @@ fn fifty_nodes_settle() {
 }
 
 /// Tests the invariants and not the server.
-#[tier(long, background, slow, no_rotation)]
+#[tier(long, background, slow)]
 fn planted_bugs_are_found() {
     let seeds = seeds("BRISTLECONE_SIM_BUG_SEEDS", 100);
     let mut missed = Vec::new();

@@ -5,9 +5,10 @@ use base64::engine::general_purpose::STANDARD;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-use super::{BUCKET, ObjectStore, START_TIMEOUT, send};
+use super::{BUCKET, ObjectStore, send};
+use crate::needs;
 use crate::node::free_port;
-use crate::{needs, until};
+use crate::wait::until;
 
 const ACCOUNT: &str = "tester";
 
@@ -30,10 +31,7 @@ pub async fn start() -> ObjectStore {
     let url = store.serve(command, port, None);
 
     let create = format!("PUT /{ACCOUNT}/{BUCKET}?restype=container&{token}");
-    until("Azurite to create a container", START_TIMEOUT, || {
-        send(port, &create, "", &[201, 409])
-    })
-    .await;
+    until("Azurite to create a container", || send(port, &create, "", &[201, 409])).await;
     store.root = format!("az://{BUCKET}");
     let endpoint = format!("{url}/{ACCOUNT}");
     store.set_variables(&[

@@ -2,9 +2,10 @@
 
 use std::fs;
 
-use super::{BUCKET, ObjectStore, START_TIMEOUT, send};
+use super::{BUCKET, ObjectStore, send};
+use crate::needs;
 use crate::node::free_port;
-use crate::{needs, until};
+use crate::wait::until;
 
 pub async fn start(mut store: ObjectStore) -> ObjectStore {
     let key = "tester";
@@ -30,7 +31,7 @@ pub async fn start(mut store: ObjectStore) -> ObjectStore {
     ]);
     let ca_file = store.dir.join("ca.crt");
     let url = store.serve(command, port, Some(&ca_file));
-    until("MinIO to accept writes", START_TIMEOUT, || {
+    until("MinIO to accept writes", || {
         send(port, "GET /minio/health/cluster", "", &[200])
     })
     .await;

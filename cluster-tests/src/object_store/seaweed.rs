@@ -5,9 +5,10 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{BUCKET, ObjectStore, START_TIMEOUT, send};
+use super::{BUCKET, ObjectStore, send};
+use crate::needs;
 use crate::node::free_port;
-use crate::{needs, until};
+use crate::wait::until;
 
 pub async fn s3(mut store: ObjectStore) -> ObjectStore {
     let key = "tester";
@@ -79,13 +80,7 @@ async fn start(store: &mut ObjectStore, identity: Option<Value>, ca_file: Option
 
     // Writing through the filer creates the bucket and its first volume.
     let write = format!("PUT /buckets/{BUCKET}/ready");
-    until("SeaweedFS to listen", START_TIMEOUT, || {
-        send(s3, "GET /status", "", &[200])
-    })
-    .await;
-    until("SeaweedFS to store an object", START_TIMEOUT, || {
-        send(filer, &write, "ready", &[201])
-    })
-    .await;
+    until("SeaweedFS to listen", || send(s3, "GET /status", "", &[200])).await;
+    until("SeaweedFS to store an object", || send(filer, &write, "ready", &[201])).await;
     url
 }

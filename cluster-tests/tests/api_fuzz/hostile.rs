@@ -10,14 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::calls::Port;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::jwt::TokenIssuer;
 use bristlecone_cluster_tests::limits::Limit;
-use bristlecone_cluster_tests::mode::{is_full, setting};
+use bristlecone_cluster_tests::mode::{self, is_full, setting};
 use bristlecone_cluster_tests::node::free_port;
-use bristlecone_cluster_tests::wait::{sleep_for, until_costly};
-use bristlecone_cluster_tests::{Cluster, within};
+use bristlecone_cluster_tests::wait::{sleep_for, until_costly, within};
 use bristlecone_proto::Message;
 use bristlecone_proto::admin::{ListConcurrencyLimitsRequest, ListConcurrencyLimitsResponse};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
@@ -89,7 +88,7 @@ struct Attack {
 
 #[tier(ci, alone, slow, needs(cgroups))]
 async fn hostile_callers_harm_nobody_else() {
-    let seed = setting("BRISTLECONE_FUZZ_SEED", 1);
+    let seed = mode::seed();
     let time = Duration::from_secs(setting("BRISTLECONE_FUZZ_SECONDS", if is_full() { 600 } else { 15 }));
     let mut cluster = Cluster::unstarted("hostile", 3);
     let issuer = TokenIssuer::new(&cluster.node(1).dir);
@@ -121,10 +120,7 @@ async fn hostile_callers_harm_nobody_else() {
     let client =
         |permission: &str| Client::new(&cluster.addresses()).with_token(issuer.token(permission, &[permission]));
     let root = issuer.token("root", &["temporal-system:admin"]);
-    let before = until_costly("balanced leaders", RECOVERY_TIMEOUT, || async {
-        terms(&cluster, &root)
-    })
-    .await;
+    let before = until_costly("balanced leaders", || async { terms(&cluster, &root) }).await;
     for namespace in [ATTACKER, VICTIM] {
         let workflow_execution_retention_period = Some(prost_types::Duration {
             seconds: 86_400,
@@ -281,7 +277,7 @@ async fn flood_large_reads(targets: &Targets, attacker: &Client, victim: &Client
                     outcome.unwrap_or_else(|error| panic!("another tenant failed during {}: {error}", call.path));
                 })
             });
-            for outcome in within(&call.path, 2 * RECOVERY_TIMEOUT, join_all(floods)).await {
+            for outcome in within(&call.path, join_all(floods)).await {
                 outcome.unwrap_or_else(|error| panic!("cannot send the flood of {}: {error}", call.path));
             }
             rounds += connections;

@@ -11,7 +11,7 @@
 //! - a namespace cannot be deleted afterwards
 //! - a node panics or exceeds its memory limit
 //!
-//! `BRISTLECONE_FUZZ_INPUTS` sets the number of requests for each RPC, and `BRISTLECONE_FUZZ_SEED` sets the seed.
+//! `BRISTLECONE_FUZZ_INPUTS` sets the number of requests for each RPC, and `BRISTLECONE_SEED` sets the seed.
 //! `BRISTLECONE_FUZZ_RPC` restricts the test to the RPCs whose names contain its value.
 
 #![allow(clippy::indexing_slicing, reason = "an out-of-bounds index should fail the test")]
@@ -33,9 +33,9 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, shard_of};
-use bristlecone_cluster_tests::mode::{is_full, setting};
-use bristlecone_cluster_tests::wait::{sleep_for, until_costly};
+use bristlecone_cluster_tests::cluster::shard_of;
+use bristlecone_cluster_tests::mode::{self, is_full, setting};
+use bristlecone_cluster_tests::wait::{TIMEOUT, sleep_for, until_costly, until_limit};
 use bristlecone_proto::API_DESCRIPTORS;
 use bristlecone_tier::tier;
 use futures::{StreamExt, stream};
@@ -76,7 +76,7 @@ const ATTEMPTS_MIN: usize = 40;
 
 #[tier(ci, slow)]
 async fn no_request_harms_the_cluster() {
-    let seed = setting("BRISTLECONE_FUZZ_SEED", 1);
+    let seed = mode::seed();
     let inputs = setting("BRISTLECONE_FUZZ_INPUTS", if is_full() { 2_000 } else { 10 });
     let mut cluster = start_cluster().await;
     let client = Client::new(&cluster.addresses());
@@ -142,14 +142,14 @@ async fn no_request_harms_the_cluster() {
         "too few RPCs accepted a request"
     );
 
-    until_costly("the removal of all fuzzed namespaces", 4 * RECOVERY_TIMEOUT, || async {
+    until_limit("the removal of all fuzzed namespaces", 2 * TIMEOUT, || async {
         let left = fixture::tenants_left(&client).await?;
         ensure!(left.is_empty(), "{left:?}");
         Ok(())
     })
     .await;
     for (command, arguments) in [("cluster", ["health"]), ("visibility", ["verify"])] {
-        until_costly(command, RECOVERY_TIMEOUT, || async {
+        until_costly(command, || async {
             let output = cluster.command(1, command, &arguments);
             if output.status.success() { Ok(()) } else { Err(output) }
         })

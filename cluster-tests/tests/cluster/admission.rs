@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, execution, message_and_setting};
-use bristlecone_cluster_tests::wait::{until, within};
+use bristlecone_cluster_tests::wait::{until, within_limit};
 use bristlecone_proto::temporal::api::enums::v1::HistoryEventFilterType;
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::query::v1::WorkflowQuery;
@@ -19,7 +19,7 @@ use super::isolation::{
     accepted, call, operator, poll_workflow, queue, register, start, start_activity, update_request,
 };
 
-/// How long to wait for a condition. It is well below the 55 s after which a long poll would expire anyway.
+/// Well below the 55 s after which a long poll would expire anyway.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The rate limits under test. The node-wide limit allows a burst of 80 calls. That is enough for all the calls that
@@ -194,7 +194,7 @@ async fn waiting_calls_end_on_every_node_when_their_namespace_is_deleted() {
     let readers = join_all(nodes.iter().zip(ids).flat_map(|(api, id)| waiting_calls(api, NAME, id)));
     let polls = join_all(nodes.iter().flat_map(|api| polls(api, NAME)));
     let deletion = async {
-        until("three parked polls on each node", TIMEOUT, || async {
+        until("three parked polls on each node", || async {
             let nodes = cluster.status().await?.nodes.into_values();
             let parked: Vec<_> = nodes.filter_map(|status| status.node).map(|node| node.polls).collect();
             ensure!(parked == [3; 3], "{parked:?}");
@@ -203,7 +203,7 @@ async fn waiting_calls_end_on_every_node_when_their_namespace_is_deleted() {
         .await;
         delete(&cluster, NAME).await
     };
-    let (readers, polls, _) = within("waiting", TIMEOUT, async { tokio::join!(readers, polls, deletion) }).await;
+    let (readers, polls, _) = within_limit("waiting", TIMEOUT, async { tokio::join!(readers, polls, deletion) }).await;
     assert!(
         polls.iter().all(Result::is_ok),
         "polls end with an empty response: {polls:?}"

@@ -12,11 +12,11 @@ use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::archival::{
     self, SHORT_RETENTION, close_run, is_stored, temporal, terminate, wait_archived, wait_purged, wait_status,
 };
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, shard_of};
+use bristlecone_cluster_tests::cluster::shard_of;
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::node::free_port;
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, ObjectStore, scrape, until};
+use bristlecone_cluster_tests::wait::{until, until_costly};
+use bristlecone_cluster_tests::{Cluster, ObjectStore, scrape};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::{
     Command, ContinueAsNewWorkflowExecutionCommandAttributes, FailWorkflowExecutionCommandAttributes,
@@ -77,12 +77,7 @@ async fn every_way_of_closing_archives_the_run_before_its_retention_ends() {
         let listed = archived_run_ids(&api).await;
         if listed == closed { Ok(()) } else { Err(listed) }
     };
-    until(
-        "exactly the runs that closed since enabling",
-        RECOVERY_TIMEOUT,
-        all_closed,
-    )
-    .await;
+    until("exactly the runs that closed since enabling", all_closed).await;
     assert!(
         cluster.node(1).dir.join("bristlecone-archive").is_dir(),
         "the default is next to the data directory"
@@ -98,7 +93,7 @@ async fn every_way_of_closing_archives_the_run_before_its_retention_ends() {
         archived_history(&api, "../closed before enabling", &earlier).await,
         events
     );
-    until("the standalone activity to be purged", RECOVERY_TIMEOUT, || async {
+    until("the standalone activity to be purged", || async {
         let described = call!(api, describe_activity_execution, activity.clone());
         if described.is_err_and(|status| status.code() == Code::NotFound) {
             Ok(())
@@ -143,7 +138,7 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
         "workflow start -n other -w kept --type W --task-queue q --run-timeout 1ms",
     )
     .await;
-    until_costly("the other namespace's run to be purged", RECOVERY_TIMEOUT, || async {
+    until_costly("the other namespace's run to be purged", || async {
         let listed = stdout(&temporal(&address, "workflow count -n other"));
         if listed.trim() == "Total: 0" {
             Ok(())
@@ -156,7 +151,7 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     assert!(count_histories(&Directory::new(root).path) >= 1);
     assert!(is_stored(&api, "kept", &kept).await);
 
-    until_costly("the remedy in the status table", RECOVERY_TIMEOUT, || async {
+    until_costly("the remedy in the status table", || async {
         let table = cluster.command(1, "archive", &["status"]);
         let has_remedy = stdout(&table).contains("mount the same shared storage");
         if table.status.code() == Some(2) && has_remedy {
@@ -167,7 +162,7 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     })
     .await;
     wait_for_warning(&cluster, "archival of namespace default is failing (backlog: 2").await;
-    until_costly("the metrics", RECOVERY_TIMEOUT, || async {
+    until_costly("the metrics", || async {
         let metric = async |name| scrape::metric(port, &format!("{name}{{namespace=\"default\"}}")).await;
         ensure!(metric("archival_backlog_runs").await == Some(2.0));
         ensure!(metric("archival_oldest_age_seconds").await > Some(0.0));
@@ -201,7 +196,7 @@ async fn an_outage_keeps_the_runs_and_delays_only_their_namespace() {
     store.stop();
     close_run(&api, "not archived", &()).await;
     wait_temporal_done(&address, "operator namespace delete -n default --yes", "not found").await;
-    until_costly("the namespace and its backlog to be gone", RECOVERY_TIMEOUT, || async {
+    until_costly("the namespace and its backlog to be gone", || async {
         let status: Value = serde_json::from_slice(&cluster.cli(1, &["health", "-o", "json"]).stdout)?;
         let listed = stdout(&cluster.command(1, "archive", &["status"]));
         ensure!(status["archival_warnings"] == Value::Array(Vec::new()), "{status}");
@@ -327,10 +322,7 @@ async fn fail_over(store: &ObjectStore) {
     .await;
 
     store.pause_after(100_000);
-    until("an upload", RECOVERY_TIMEOUT, || async {
-        store.is_paused().then_some(()).ok_or("none")
-    })
-    .await;
+    until("an upload", || async { store.is_paused().then_some(()).ok_or("none") }).await;
     let victim = cluster.leader(shard).await;
     cluster.node(victim).kill();
     let survivor = victim % 3 + 1;
@@ -396,7 +388,7 @@ fn is_failing(status: &Value) -> bool {
 
 /// Waits until `cluster health` calls the cluster healthy, with a warning that contains `text`.
 async fn wait_for_warning(cluster: &Cluster, text: &str) {
-    until_costly(text, RECOVERY_TIMEOUT, || async {
+    until_costly(text, || async {
         let output = cluster.cli(1, &["health"]);
         if output.status.success() && stdout(&output).contains(text) {
             Ok(())
@@ -409,7 +401,7 @@ async fn wait_for_warning(cluster: &Cluster, text: &str) {
 
 /// Retries an idempotent `temporal` command until it succeeds, and returns its standard output.
 async fn wait_temporal_success(address: &str, arguments: &str) -> String {
-    until(arguments, RECOVERY_TIMEOUT, || async {
+    until(arguments, || async {
         let output = temporal(address, arguments);
         if output.status.success() {
             Ok(stdout(&output))
@@ -423,7 +415,7 @@ async fn wait_temporal_success(address: &str, arguments: &str) -> String {
 /// Retries a `temporal` command until it has taken effect. An attempt that times out may still take effect, after which
 /// the next one fails with `repeated`.
 async fn wait_temporal_done(address: &str, arguments: &str, repeated: &str) {
-    until(arguments, RECOVERY_TIMEOUT, || async {
+    until(arguments, || async {
         let output = temporal(address, arguments);
         if output.status.success() || stderr(&output).contains(repeated) {
             Ok(())
@@ -437,7 +429,7 @@ async fn wait_temporal_done(address: &str, arguments: &str, repeated: &str) {
 /// Retries a `temporal` command until it fails with `message`, and returns its standard error. A stall can cause other
 /// errors. The command must never succeed.
 async fn wait_temporal_error(address: &str, arguments: &str, message: &str) -> String {
-    until(message, RECOVERY_TIMEOUT, || async {
+    until(message, || async {
         let output = temporal(address, arguments);
         assert_eq!(output.status.code(), Some(1), "{output:?}");
         if stderr(&output).contains(message) {
@@ -531,7 +523,7 @@ async fn close_a_chain(api: &Api) -> Vec<String> {
             task_queue: queue.clone(),
             ..Default::default()
         };
-        let task = until("a workflow task", RECOVERY_TIMEOUT, || async {
+        let task = until("a workflow task", || async {
             let task = call!(api, poll_workflow_task_queue, poll.clone())?;
             ensure!(!task.task_token.is_empty(), "no task");
             Ok(task)

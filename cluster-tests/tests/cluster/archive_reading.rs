@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
-use bristlecone_cluster_tests::{Cluster, ObjectStore, archival, mode, scrape, until};
+use bristlecone_cluster_tests::wait::until;
+use bristlecone_cluster_tests::{Cluster, ObjectStore, archival, mode, scrape};
 use bristlecone_proto::Message;
 use bristlecone_proto::temporal::api::enums::v1::{ArchivalState, HistoryEventFilterType};
 use bristlecone_proto::temporal::api::history::v1::{History, HistoryEvent};
@@ -111,7 +111,7 @@ async fn histories_are_read_from_the_archive_after_retention() {
     };
     archival::update(&api, disabled).await.expect("disabled");
     fs::write(&settings, "frontend.sendRawWorkflowHistory: [{value: true}]").expect("write the settings");
-    until("raw history", RECOVERY_TIMEOUT, || async {
+    until("raw history", || async {
         ensure!(
             !history_page(&api, request.clone()).await?.raw_history.is_empty(),
             "not yet raw"
@@ -147,10 +147,7 @@ async fn records_are_listed_and_the_archive_is_verified_and_exported() {
         visibility_archival_uri: records.clone(),
         ..NamespaceConfig::default()
     };
-    until("archival to be enabled", RECOVERY_TIMEOUT, || {
-        archival::update(&api, config.clone())
-    })
-    .await;
+    until("archival to be enabled", || archival::update(&api, config.clone())).await;
     for id in (0..9).map(|number| format!("w{number}")).chain([HOSTILE_ID.to_owned()]) {
         archival::close_run(&api, &id, &id).await;
     }
@@ -251,7 +248,7 @@ async fn an_encrypted_archive_is_readable_only_with_its_key() {
     cluster.start_all();
     cluster.wait_healthy().await;
     archival::close_run(&api, "later-id", &"later-id").await;
-    until("the refusal to archive", RECOVERY_TIMEOUT, || async {
+    until("the refusal to archive", || async {
         let output = run(&["archive", "status", "--address", &cluster.address(1)]);
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         if text.contains("--archival-key-file") {
@@ -353,7 +350,7 @@ async fn assert_not_found_elsewhere(api: &Api, request: &GetWorkflowExecutionHis
         config: Some(config),
         ..Default::default()
     };
-    until("archival to the same URI", RECOVERY_TIMEOUT, || {
+    until("archival to the same URI", || {
         api.call(update.clone(), |mut client, request| async move {
             client.update_namespace(request).await
         })
@@ -576,7 +573,7 @@ async fn delete(api: &Api, run: &GetWorkflowExecutionHistoryRequest) {
 /// Waits for `UNAVAILABLE` with this message, which must come before the caller's deadline.
 async fn wait_for_outage(api: &Api, request: &GetWorkflowExecutionHistoryRequest, message: &str) {
     let once = api.clone().with_timeouts(Duration::from_secs(1), Duration::ZERO);
-    until("the outage to be reported", RECOVERY_TIMEOUT, || async {
+    until("the outage to be reported", || async {
         let status = history_page(&once, request.clone())
             .await
             .expect_err("the store is gone");
@@ -591,7 +588,7 @@ async fn wait_for_outage(api: &Api, request: &GetWorkflowExecutionHistoryRequest
 }
 
 async fn wait_for_code(api: &Api, request: &GetWorkflowExecutionHistoryRequest, wanted: Code) {
-    until(wanted.description(), RECOVERY_TIMEOUT, || async {
+    until(wanted.description(), || async {
         let code = code(history_page(api, request.clone()).await);
         if code == wanted { Ok(()) } else { Err(code) }
     })

@@ -5,10 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution, start_request};
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::entity::HistoryPageToken;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, StartWorkflowExecutionRequest,
@@ -117,9 +117,6 @@ async fn the_stored_rows_let_no_node_join_and_reveal_no_other_namespace() {
             .concat(),
         )
     };
-    until("a signed token to be accepted", RECOVERY_TIMEOUT, || {
-        read(forge(run_id.clone()))
-    })
-    .await;
+    until("a signed token to be accepted", || read(forge(run_id.clone()))).await;
     read(forge(victim)).await.expect_err("the run is in another namespace");
 }

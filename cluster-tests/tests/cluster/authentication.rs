@@ -8,17 +8,14 @@ mod rotation;
 mod tokens;
 
 use std::path::Path;
-use std::time::Duration;
 
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::free_port;
-use bristlecone_cluster_tests::{Cluster, scrape, until};
+use bristlecone_cluster_tests::wait::{TIMEOUT, until};
+use bristlecone_cluster_tests::{Cluster, scrape};
 use bristlecone_proto::admin::{WhoAmIRequest, WhoAmIResponse};
 use bristlecone_proto::grpc::AdminServiceClient;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
-
-const WAIT: Duration = RECOVERY_TIMEOUT;
 
 /// Asks one node what credentials map to.
 #[derive(Clone)]
@@ -29,7 +26,7 @@ impl Client {
         Self(
             Endpoint::from_shared(format!("http://{address}"))
                 .expect("host:port")
-                .timeout(WAIT)
+                .timeout(TIMEOUT)
                 .connect_lazy(),
         )
     }
@@ -53,7 +50,7 @@ impl Client {
 
     /// Returns the first final decision: the caller's identity, or the reason for the denial.
     async fn decision(&self, header: Option<&str>) -> Result<WhoAmIResponse, String> {
-        until("a final decision", WAIT, || async {
+        until("a final decision", || async {
             match self.with_header(header).await {
                 Ok(identity) => Ok(Ok(identity)),
                 Err(status) if status.code() == Code::PermissionDenied => Ok(Err(reason(&status))),
@@ -82,7 +79,7 @@ impl Client {
 
     /// Waits until the token is rejected with `code`, for the `expected` reason.
     async fn until_rejected(&self, token: &str, code: Code, expected: &str) {
-        until(expected, WAIT, || async {
+        until(expected, || async {
             match self.with_token(token).await {
                 Err(status) if status.code() == code && reason(&status).contains(expected) => Ok(()),
                 other => Err(other),
@@ -92,7 +89,7 @@ impl Client {
     }
 
     async fn until_accepted(&self, token: &str) -> Vec<String> {
-        until("the token to be accepted", WAIT, || self.with_token(token))
+        until("the token to be accepted", || self.with_token(token))
             .await
             .permissions
     }
@@ -133,7 +130,7 @@ impl Server {
     }
 
     async fn metric(&self, name: &str) -> f64 {
-        until(name, WAIT, || async {
+        until(name, || async {
             scrape::metric(self.metrics_port, name).await.ok_or("not reported")
         })
         .await

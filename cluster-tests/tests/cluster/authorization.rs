@@ -14,9 +14,9 @@ use std::process::Output;
 use std::time::Duration;
 
 use anyhow::ensure;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::jwt::TokenIssuer;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::admin::{ClusterStatusRequest, ClusterStatusResponse};
 use bristlecone_proto::google::rpc;
 use bristlecone_proto::grpc::RawCodec;
@@ -32,7 +32,6 @@ use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-const WAIT: Duration = RECOVERY_TIMEOUT;
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const SHOP: &str = "shop";
 const BANK: &str = "bank";
@@ -70,7 +69,7 @@ impl Secured {
         self.cluster.start_all();
         let root = self.root();
         let count = self.cluster.numbers().len();
-        until("all nodes to be ready", WAIT, || async {
+        until("all nodes to be ready", || async {
             let status: ClusterStatusResponse = root.call(&ClusterStatusRequest::default()).await?;
             let ready = status
                 .nodes
@@ -153,7 +152,7 @@ impl Client {
     }
 
     async fn send_encoded(&self, path: &str, message: Bytes) -> Result<Bytes, Status> {
-        until(path, WAIT, || async {
+        until(path, || async {
             match self.send_once(path, message.clone()).await {
                 Err(status) if is_transient(&status) => Err(status),
                 outcome => Ok(outcome),

@@ -8,13 +8,13 @@ use std::process::{ExitStatus, Output, Stdio};
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::backup::{self, Backups, wait_current, wait_status, wait_success};
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, connect, shard_of};
+use bristlecone_cluster_tests::cluster::{META_GROUP, connect, shard_of};
 use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::node::{Node, free_port};
 use bristlecone_cluster_tests::object_store::ObjectStore;
-use bristlecone_cluster_tests::wait::until_costly;
+use bristlecone_cluster_tests::wait::{until, until_costly};
 use bristlecone_cluster_tests::worker::Worker;
-use bristlecone_cluster_tests::{Cluster, scrape, until};
+use bristlecone_cluster_tests::{Cluster, scrape};
 use bristlecone_proto::admin::TransferLeaderRequest;
 use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_tier::tier;
@@ -225,7 +225,7 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
     let elsewhere = format!("{}-elsewhere", backups.uri);
     wait_error(&cluster, &["run", "--to", &elsewhere], "one destination").await;
 
-    until("an idle period without writes", RECOVERY_TIMEOUT, || async {
+    until("an idle period without writes", || async {
         let before = (applied_indexes(&cluster).await, store.files("backups").len());
         for _ in 0..3 {
             wait_current(&cluster).await;
@@ -251,7 +251,7 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
         "{status:#}"
     );
     assert!(backups.verify_all() >= 2);
-    until_costly("the metrics", RECOVERY_TIMEOUT, || async {
+    until_costly("the metrics", || async {
         for name in ["backup_gaps", "backup_points", "backup_pause_seconds_count"] {
             ensure!(scrape::metric(port, name).await >= Some(1.0), "{name}");
         }
@@ -272,7 +272,7 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
         .schedule(&cluster, &["--continuous", "--keep", "1s", "--force"])
         .await;
     let old_base = first["last_run"]["base"].as_str().expect("a base");
-    until_costly("the unencrypted backups to be pruned", RECOVERY_TIMEOUT, || async {
+    until_costly("the unencrypted backups to be pruned", || async {
         ensure!(
             store
                 .files("backups")
@@ -451,7 +451,7 @@ async fn a_node_without_access_stops_no_backup_even_as_the_coordinator() {
             group_id: group,
             node_id: id,
         };
-        until("the transfer", RECOVERY_TIMEOUT, || async {
+        until("the transfer", || async {
             anyhow::Ok(
                 AdminServiceClient::new(connect(&cluster.address(1)).await?)
                     .transfer_leader(request)
@@ -600,7 +600,7 @@ async fn fill(cluster: &Cluster, prefix: &str, count: usize) -> Vec<String> {
 /// Retries a `backup` command until it fails with `message`. An election can cause other results.
 async fn wait_error(cluster: &Cluster, arguments: &[&str], message: &str) {
     let has_message = |output: &Output| output.status.code() == Some(1) && stderr(output).contains(message);
-    until(message, RECOVERY_TIMEOUT, || async {
+    until(message, || async {
         let output = backup::command(cluster, arguments);
         if has_message(&output) { Ok(()) } else { Err(output) }
     })
@@ -609,7 +609,7 @@ async fn wait_error(cluster: &Cluster, arguments: &[&str], message: &str) {
 
 /// Waits until `cluster health` shows a warning.
 async fn wait_warning(cluster: &Cluster, warning: &str) {
-    until_costly(warning, RECOVERY_TIMEOUT, || async {
+    until_costly(warning, || async {
         let health = stdout(&cluster.cli(1, &["health"]));
         ensure!(health.contains(&format!("warning: {warning}")), "{health}");
         Ok(())

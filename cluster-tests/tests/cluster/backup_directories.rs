@@ -4,11 +4,12 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::backup::{self, Backups, FAST_FLAGS, wait_current, wait_status, wait_success};
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT};
+use bristlecone_cluster_tests::cluster::META_GROUP;
 use bristlecone_cluster_tests::node::StartMode;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_tier::tier;
 
 use super::data_directory::{assert_wrapper_works, wrapped};
@@ -82,7 +83,7 @@ async fn backups_to_the_first_nodes_directory_continue_after_two_nodes_join() {
     cluster.wait_healthy().await;
     start_workflows(&api, "restarted").await;
     wait_current(&cluster).await;
-    until("the first node to coordinate", RECOVERY_TIMEOUT, || async {
+    until("the first node to coordinate", || async {
         ensure!(cluster.leader(META_GROUP).await == 1);
         Ok(())
     })

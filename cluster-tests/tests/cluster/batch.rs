@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::mode::is_full;
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{TIMEOUT, until, until_costly};
 use bristlecone_proto::temporal::api::batch::v1::{BatchOperationReset, BatchOperationSignal};
 use bristlecone_proto::temporal::api::command::v1::{Command, command::Attributes};
 use bristlecone_proto::temporal::api::enums::v1::{BatchOperationState, CommandType, EventType, ResetType};
@@ -28,8 +28,6 @@ use tonic::{Code, Status};
 
 use super::assert_success;
 use super::quarantine::expect_quarantined;
-
-const TIMEOUT: Duration = Duration::from_secs(180);
 
 #[tier(ci)]
 async fn batch_processes_each_workflow_once() {
@@ -144,7 +142,7 @@ async fn wait_for_turn<'a>(api: &Api, [one, two]: [&'a str; 2]) -> [&'a str; 2] 
         () = wait_for_progress(api, two) => [two, one],
     };
     let [_, waiting] = order;
-    until("a job to wait for its turn", TIMEOUT, || async {
+    until("a job to wait for its turn", || async {
         let reason = describe(api, waiting).await.expect("described").reason;
         if reason.contains("take turns") {
             Ok(())
@@ -159,7 +157,7 @@ async fn wait_for_turn<'a>(api: &Api, [one, two]: [&'a str; 2]) -> [&'a str; 2] 
 async fn wait_for_progress(api: &Api, job_id: &str) {
     let count = async || describe(api, job_id).await.expect("described").complete_operation_count;
     let before = count().await;
-    until("the job to make progress", TIMEOUT, || async {
+    until("the job to make progress", || async {
         let now = count().await;
         if now > before { Ok(()) } else { Err(now) }
     })
@@ -182,7 +180,7 @@ async fn describe(api: &Api, job_id: &str) -> Result<DescribeBatchOperationRespo
 async fn reset_job_survives_crash(cluster: &mut Cluster, api: &Api, workflows: i64) {
     start(api, "Reset", workflows).await;
     for number in 0..workflows {
-        until("the first workflow task", TIMEOUT, || async {
+        until("the first workflow task", || async {
             let events = api
                 .describe(&format!("Reset-{number}"))
                 .await
@@ -208,7 +206,7 @@ async fn reset_job_survives_crash(cluster: &mut Cluster, api: &Api, workflows: i
     .await;
     // Crash the node when the job has reset more workflows than it has recorded. After the restart, the job retries
     // workflows that it has already reset and that have since continued as new.
-    until("some resets", TIMEOUT, || async {
+    until("some resets", || async {
         let closed = api
             .count("WorkflowType = 'Reset' AND ExecutionStatus = 'Completed'")
             .await
@@ -222,7 +220,7 @@ async fn reset_job_survives_crash(cluster: &mut Cluster, api: &Api, workflows: i
         .await
         .expect("started");
     assert_eq!(wait_for_counts(api, "reset").await, (workflows, 0));
-    until_costly("the new runs to close", TIMEOUT, || async {
+    until_costly("the new runs to close", || async {
         let open = api
             .count("TaskQueue = 'batch' AND ExecutionStatus = 'Running'")
             .await
@@ -424,7 +422,7 @@ async fn start_job(api: &Api, job: StartBatchOperationRequest) {
 
 /// Waits for a job to complete and returns the numbers of successful and failed operations.
 async fn wait_for_counts(api: &Api, job_id: &str) -> (i64, i64) {
-    let job: DescribeBatchOperationResponse = until("the job to finish", TIMEOUT, || async {
+    let job: DescribeBatchOperationResponse = until("the job to finish", || async {
         let job = describe(api, job_id).await.expect("described");
         if job.state() == BatchOperationState::Running {
             Err(job)

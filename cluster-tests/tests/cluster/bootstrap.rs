@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::fs;
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::cluster::connect;
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::enums::v1::IndexedValueType;
 use bristlecone_proto::temporal::api::operatorservice::v1::{DeleteNamespaceRequest, ListSearchAttributesRequest};
@@ -18,7 +19,7 @@ use super::data_directory::start_dev;
 
 async fn operator(cluster: &Cluster) -> OperatorServiceClient<Channel> {
     let address = cluster.address(1);
-    OperatorServiceClient::new(until("a connection", RECOVERY_TIMEOUT, || connect(&address)).await)
+    OperatorServiceClient::new(until("a connection", || connect(&address)).await)
 }
 
 async fn delete(cluster: &Cluster, namespace: &str, delay_seconds: i64) {
@@ -56,7 +57,7 @@ async fn default_namespace_is_created_once_after_failed_first_start() {
     let obstacle = cluster.node(1).data_dir().join("identity.new");
     fs::create_dir_all(&obstacle).expect("created");
     cluster.start_all();
-    assert_eq!(cluster.node(1).wait_for_exit(RECOVERY_TIMEOUT).await.code(), Some(1));
+    assert_eq!(cluster.node(1).wait_for_exit().await.code(), Some(1));
     fs::remove_dir(obstacle).expect("removed");
     cluster.start_all();
     let api = Api::new(&cluster.addresses());

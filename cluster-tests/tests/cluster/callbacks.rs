@@ -7,12 +7,13 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode};
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution, payloads};
 use bristlecone_cluster_tests::archival::terminate;
 use bristlecone_cluster_tests::backup::Backups;
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect, shard_of};
+use bristlecone_cluster_tests::cluster::{connect, shard_of};
 use bristlecone_cluster_tests::object_store::ObjectStore;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::callback::v1 as api_callback;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, Callback, WorkflowType, callback};
@@ -128,7 +129,7 @@ async fn callbacks_arrive_or_fail_visibly() {
     an_activity_reports_its_result(&api, &receiver, &base).await;
     an_operation_reports_to_a_worker(&cluster, &api, &base).await;
 
-    let status = until("the status", RECOVERY_TIMEOUT, || cluster.status()).await;
+    let status = until("the status", || cluster.status()).await;
     let leader = cluster
         .leader(shard_of(&status, &api.namespace_id().await.expect("described"), "w"))
         .await;
@@ -179,7 +180,7 @@ async fn a_clone_reaches_nothing_until_it_is_allowed_to_and_its_backups_say_what
     .await
     .expect("started");
     wait_for_callback(&api, 0, |info| format!("{info:?}").contains("--allow-outbound")).await;
-    until("a refused Nexus call", RECOVERY_TIMEOUT, || async {
+    until("a refused Nexus call", || async {
         let request = DescribeNexusOperationExecutionRequest {
             namespace: NAMESPACE.into(),
             operation_id: "o".into(),
@@ -248,7 +249,7 @@ async fn an_activity_reports_its_result(api: &Api, receiver: &Receiver, base: &s
         task_queue: queue(),
         ..Default::default()
     };
-    let (headers, body) = until("the activity's callback", RECOVERY_TIMEOUT, || async {
+    let (headers, body) = until("the activity's callback", || async {
         if let Some(request) = receiver.accepted("/activity") {
             return Ok(request);
         }
@@ -285,7 +286,7 @@ async fn create_endpoint(cluster: &Cluster, base: &str) {
         target: Some(nexus::EndpointTarget { variant }),
         ..Default::default()
     };
-    until("the endpoint", RECOVERY_TIMEOUT, || async {
+    until("the endpoint", || async {
         let mut operator = OperatorServiceClient::new(connect(&cluster.address(1)).await?);
         match operator
             .create_nexus_endpoint(CreateNexusEndpointRequest {
@@ -332,14 +333,14 @@ async fn an_operation_reports_to_a_worker(cluster: &Cluster, api: &Api, base: &s
             client.start_nexus_operation_execution(request).await
         })
     };
-    until("the operation", RECOVERY_TIMEOUT, send).await;
+    until("the operation", send).await;
     let received = Mutex::new(Vec::new());
     let work = async {
         loop {
             drop(handle_task(api, &received).await);
         }
     };
-    let delivered = until("the worker's callback", RECOVERY_TIMEOUT, || async {
+    let delivered = until("the worker's callback", || async {
         let info = operation_callback(api).await?;
         ensure!(info.state() == CallbackState::Succeeded, "{info:?}");
         Ok(info)
@@ -438,10 +439,7 @@ impl Receiver {
     }
 
     async fn wait_for(&self, path: &str) -> (HeaderMap, Bytes) {
-        until(path, RECOVERY_TIMEOUT, || async {
-            self.accepted(path).context("no request")
-        })
-        .await
+        until(path, || async { self.accepted(path).context("no request") }).await
     }
 }
 
@@ -498,7 +496,7 @@ async fn wait_for_callback(api: &Api, index: usize, holds: impl Fn(&CallbackInfo
         namespace: NAMESPACE.into(),
         execution: Some(execution("w", "")),
     };
-    until(&format!("callback {index}"), RECOVERY_TIMEOUT, || async {
+    until(&format!("callback {index}"), || async {
         let described = api.call(request.clone(), |mut client, request| async move {
             client.describe_workflow_execution(request).await
         });

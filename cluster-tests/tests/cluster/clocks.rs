@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::preload::ClockSkew;
 use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_proto::time::{SECOND, nanos};
@@ -30,7 +29,7 @@ async fn a_single_node_reports_and_repairs_a_clock_that_was_ahead() {
     assert!(cluster.node(1).stop().await.success());
     skew.set(0);
     cluster.node(1).start().expect("spawn the server");
-    until_costly("a report of the gap", RECOVERY_TIMEOUT, || async {
+    until_costly("a report of the gap", || async {
         let output = cluster.cli(1, &["health", "--output=json"]);
         if !output.status.success() && stdout(&output).contains("clock-ahead") {
             Ok(())

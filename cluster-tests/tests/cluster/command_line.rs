@@ -2,10 +2,10 @@
 
 use std::process::{Command, Output};
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_tier::tier;
 use serde_json::Value;
 
@@ -88,10 +88,7 @@ async fn a_limit_on_an_unused_name_gets_a_warning() {
     };
     // The lookup is best effort, and can time out just after the start.
     for (noun, flag) in [("workflow", "--type=Ex'prot"), ("task-queue", "--task-queue=export")] {
-        until(flag, RECOVERY_TIMEOUT, || async {
-            warns(noun, flag).then_some(()).ok_or("no warning")
-        })
-        .await;
+        until(flag, || async { warns(noun, flag).then_some(()).ok_or("no warning") }).await;
     }
     assert!(!warns("workflow", "--all-types") && !warns("workflow", "--type=Export"));
     assert!(!warns("task-queue", "--task-queue=exports"));

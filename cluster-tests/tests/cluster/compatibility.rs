@@ -421,7 +421,7 @@ async fn a_reset_parent_gets_the_result_of_a_child_in_another_namespace(parents:
         }
     )
     .expect("the parent is reset");
-    let completed = until("the child's outcome", TIMEOUT, || async {
+    let completed = until("the child's outcome", || async {
         let events = parents.history("parent").await;
         let completed = events.iter().find_map(|event| match &event.attributes {
             Some(Attributes::ChildWorkflowExecutionCompletedEventAttributes(completed)) => Some(completed.clone()),
@@ -525,7 +525,7 @@ async fn graceful_stop_logs_no_errors(cluster: &mut Cluster) {
         });
     }
     let api = Api::new(&cluster.addresses());
-    until("some writes", TIMEOUT, || async {
+    until("some writes", || async {
         api.count("WorkflowType = 'Busy'")
             .await
             .ok()
@@ -537,7 +537,7 @@ async fn graceful_stop_logs_no_errors(cluster: &mut Cluster) {
         cluster.node(number).signal(Signal::TERM);
     }
     for number in cluster.numbers() {
-        assert!(cluster.node(number).wait_for_exit(TIMEOUT).await.success());
+        assert!(cluster.node(number).wait_for_exit().await.success());
         let log = cluster.node(number).log();
         assert!(log.contains("stopped"), "{log}");
         assert_eq!(
@@ -576,7 +576,7 @@ impl Client {
             namespace: self.namespace.into(),
             search_attributes,
         };
-        until("the search attribute", TIMEOUT, || async {
+        until("the search attribute", || async {
             let mut operator = OperatorServiceClient::new(connect(&cluster.address(1)).await?);
             anyhow::Ok(operator.add_search_attributes(request.clone()).await?)
         })
@@ -612,7 +612,7 @@ impl Client {
     }
 
     async fn poll(&self, id: &str) -> rpc::PollWorkflowTaskQueueResponse {
-        until("a workflow task", TIMEOUT, || async {
+        until("a workflow task", || async {
             let task = call!(
                 self,
                 poll_workflow_task_queue,

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, leader_of, shard_of};
+use bristlecone_cluster_tests::cluster::{leader_of, shard_of};
 use bristlecone_cluster_tests::node::free_port;
-use bristlecone_cluster_tests::{Cluster, scrape, until};
+use bristlecone_cluster_tests::wait::until;
+use bristlecone_cluster_tests::{Cluster, scrape};
 use bristlecone_proto::EntityKind;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, Priority};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
@@ -93,7 +94,7 @@ async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
         has_counts && state["throttled_by"].is_null() && first["key"] == "big" && first["throttled_by"] == "key-limit"
     })
     .await;
-    until("the text output and the gauges", RECOVERY_TIMEOUT, || async {
+    until("the text output and the gauges", || async {
         let text = stdout(&cluster.command(1, "task-queue", &["limit", "describe", "-t", QUEUE]));
         ensure!(text.contains("fragile API") && text.contains("key-limit"), "{text}");
         let gauge = format!("concurrency_limit_running{{namespace=\"{NAMESPACE}\",taskqueue=\"{QUEUE}\"}} 3");
@@ -129,7 +130,7 @@ async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
 
 /// Repeats a `task-queue limit` command until it succeeds, and returns its JSON output.
 pub(super) async fn limit(cluster: &Cluster, number: usize, arguments: &[&str]) -> Value {
-    until(&arguments.join(" "), RECOVERY_TIMEOUT, || async {
+    until(&arguments.join(" "), || async {
         let output = cluster.command(number, "task-queue", &[&["limit"], arguments, &["-o", "json"]].concat());
         ensure!(output.status.success(), "{output:?}");
         Ok(serde_json::from_slice(&output.stdout)?)
@@ -139,7 +140,7 @@ pub(super) async fn limit(cluster: &Cluster, number: usize, arguments: &[&str]) 
 
 /// Waits until the queue's status meets a condition, and returns it.
 async fn describe(cluster: &Cluster, number: usize, holds: impl Fn(&Value) -> bool) -> Value {
-    until("the queue's status", RECOVERY_TIMEOUT, || async {
+    until("the queue's status", || async {
         let state = limit(cluster, number, &["describe", "-t", QUEUE]).await["status"].take();
         if holds(&state) { Ok(state) } else { Err(state) }
     })
@@ -149,7 +150,7 @@ async fn describe(cluster: &Cluster, number: usize, holds: impl Fn(&Value) -> bo
 /// Waits until the keys `big` and `small` have these numbers of running attempts, and returns their activity ids. No
 /// attempt ends meanwhile, so a higher number is a violation.
 pub(super) async fn expect_running(api: &Api, open: &Open, expected: [usize; 2]) -> Vec<String> {
-    until("the running attempts", RECOVERY_TIMEOUT, || async {
+    until("the running attempts", || async {
         // One pass can see both a start that is then undone, because its poll is gone, and the start that replaces it.
         let running = started(api, open).await?;
         ensure!(running == started(api, open).await?, "the attempts are changing");

@@ -6,10 +6,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{Location, StartMode};
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, Node, until};
+use bristlecone_cluster_tests::wait::{sleep_for, until};
+use bristlecone_cluster_tests::{Cluster, Node};
 use bristlecone_tier::tier;
 use tokio::sync::oneshot;
 
@@ -24,7 +23,7 @@ const DIVERGENCE_TIME: Duration = Duration::from_secs(3);
 async fn pause_and_copy(original: &Node, copy: &Node) {
     original.pause();
     let threads = format!("/proc/{}/task", original.pid().expect("the process is running"));
-    until("every thread to stop", RECOVERY_TIMEOUT, || async {
+    until("every thread to stop", || async {
         for thread in fs::read_dir(&threads)? {
             anyhow::ensure!(fs::read_to_string(thread?.path().join("status"))?.contains("T (stopped)"));
         }
@@ -53,7 +52,7 @@ async fn snapshot(originals: &mut Cluster) -> Cluster {
 
 /// Waits for a copy to exit, and asserts that its final error contains both addresses and `message`.
 async fn assert_copy_exits(copy: &mut Node, original: &Location, message: &str) {
-    assert!(!copy.wait_for_exit(RECOVERY_TIMEOUT).await.success());
+    assert!(!copy.wait_for_exit().await.success());
     let log = copy.log();
     let last = log
         .lines()
@@ -173,10 +172,7 @@ async fn a_copy_that_is_ahead_of_the_majority_repairs_itself() {
     let api = Api::new(&[copies.address(1)]);
     let ids: Vec<String> = (0..20).map(|count| format!("after-{count}")).collect();
     for id in &ids {
-        until("a start", RECOVERY_TIMEOUT, || {
-            api.start(id, "Kept", "unpolled", &(), id)
-        })
-        .await;
+        until("a start", || api.start(id, "Kept", "unpolled", &(), id)).await;
     }
     copies.node(3).start().expect("spawn the server");
     copies.node(3).wait_for_log("was repaired").await;

@@ -4,13 +4,10 @@
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_tier::tier;
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Also covers a corrupt identity, which has the same remedy.
 #[tier(ci, idle)]
@@ -60,7 +57,7 @@ async fn history(api: &Api, id: &str) -> Vec<u8> {
 async fn assert_start_fails(cluster: &mut Cluster, file: &Path) {
     let node = cluster.node(3);
     node.start().expect("spawn the server");
-    let ended = node.wait_for_exit(TIMEOUT).await;
+    let ended = node.wait_for_exit().await;
     assert!(!ended.success());
     let name = file.file_name().expect("a file").to_string_lossy().into_owned();
     let log = node.log();

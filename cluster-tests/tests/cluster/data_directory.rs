@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, fetch_status};
+use bristlecone_cluster_tests::cluster::fetch_status;
 use bristlecone_cluster_tests::needs;
 use bristlecone_cluster_tests::node::{StartMode, free_port, server_binary};
-use bristlecone_cluster_tests::{Cluster, Node, until};
+use bristlecone_cluster_tests::wait::until;
+use bristlecone_cluster_tests::{Cluster, Node};
 use bristlecone_tier::tier;
 use tonic::Code;
 
@@ -21,7 +22,7 @@ const FOREIGN: &str = "not the node's";
 pub(super) async fn start_dev(node: &mut Node) -> Api {
     node.start_command(node.dev_command(), |_| {})
         .expect("spawn the server");
-    until("the API", RECOVERY_TIMEOUT, || {
+    until("the API", || {
         assert!(node.is_running(), "{}", node.log());
         let address = node.location.api.clone();
         async move { fetch_status(&address).await }
@@ -56,7 +57,7 @@ fn assert_intact(paths: &[PathBuf]) {
 /// and does not suggest a different cause.
 async fn assert_fails(node: &mut Node, command: Command, path: &Path, cause: &str) {
     node.start_command(command, |_| {}).expect("spawn the server");
-    let status = node.wait_for_exit(RECOVERY_TIMEOUT).await;
+    let status = node.wait_for_exit().await;
     let log = node.log();
     let last = log.lines().last().unwrap_or_default();
     let case = format!("{}: {last}", path.display());

@@ -11,10 +11,9 @@ use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::archival;
 use bristlecone_cluster_tests::backup::{self, Backups};
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::object_store::ObjectStore;
-use bristlecone_cluster_tests::until;
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::temporal::api::workflowservice::v1::DeleteWorkflowExecutionRequest;
 use bristlecone_tier::tier;
 
@@ -60,7 +59,7 @@ async fn a_deleted_workflow_is_erased_from_the_nodes_and_the_backups() {
     let kept_history = api.history("kept", &kept_run).await.expect("a history");
 
     delete(&api, &secret_id).await;
-    until("the workflow to be gone", RECOVERY_TIMEOUT, || async {
+    until("the workflow to be gone", || async {
         match api.describe(&secret_id).await {
             Err(status) if status.code() == tonic::Code::NotFound => Ok(()),
             other => Err(other),
@@ -71,7 +70,7 @@ async fn a_deleted_workflow_is_erased_from_the_nodes_and_the_backups() {
 
     let mut old_files = Vec::new();
     for (log, state) in &directories {
-        until("the payload in a node's files", RECOVERY_TIMEOUT, || async {
+        until("the payload in a node's files", || async {
             anyhow::ensure!(!containing(files(log), &secret).is_empty(), "not in {}", log.display());
             anyhow::ensure!(
                 !containing(files(state), &secret).is_empty(),
@@ -137,10 +136,7 @@ async fn a_workflow_that_is_deleted_during_its_upload_is_erased_from_the_archive
     store.pause_after(40_000);
     let input: Vec<String> = (0..10).map(|_| random_text()).collect();
     archival::close_run(&api, "order-17", &input).await;
-    until("an upload", RECOVERY_TIMEOUT, || async {
-        store.is_paused().then_some(()).ok_or("none")
-    })
-    .await;
+    until("an upload", || async { store.is_paused().then_some(()).ok_or("none") }).await;
     delete(&api, "order-17").await;
     wait_cli_error(
         &cluster,

@@ -7,14 +7,15 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
+use bristlecone_cluster_tests::cluster::connect;
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::needs;
 use bristlecone_cluster_tests::node::{Location, StartMode, free_port};
 use bristlecone_cluster_tests::preload::FakeDns;
 use bristlecone_cluster_tests::scrape::{get, metric};
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::record::member::State;
 use bristlecone_tier::tier;
 use tonic::Code;
@@ -49,7 +50,7 @@ fn without_roles(name: &str, count: usize) -> Cluster {
 
 /// Waits until a node is live but not ready, for a reason that contains all of `parts`.
 async fn wait_unready(port: u16, parts: &[&str]) {
-    until(&format!("a reason with {parts:?}"), RECOVERY_TIMEOUT, || async {
+    until(&format!("a reason with {parts:?}"), || async {
         get(port, "/healthz").await?;
         let response = get(port, "/readyz").await.unwrap_or_else(|error| error.to_string());
         ensure!(
@@ -63,7 +64,7 @@ async fn wait_unready(port: u16, parts: &[&str]) {
 
 async fn wait_rejects_clients(cluster: &Cluster, number: usize, reason: &str) {
     let api = Api::once(&cluster.address(number));
-    until("a rejected call", RECOVERY_TIMEOUT, || async {
+    until("a rejected call", || async {
         match api.start("rejected", "W", "q", &(), "rejected").await {
             Err(status) if status.code() == Code::Unavailable && status.message().contains(reason) => Ok(()),
             other => Err(other),
@@ -74,7 +75,7 @@ async fn wait_rejects_clients(cluster: &Cluster, number: usize, reason: &str) {
 
 /// Waits until each of three nodes is ready and votes in every group. Leaders need not be balanced yet.
 async fn wait_replicated(cluster: &Cluster) {
-    until("three voters in every group", RECOVERY_TIMEOUT, || async {
+    until("three voters in every group", || async {
         let status = cluster.status().await?;
         ensure!(status.nodes.len() == 3, "{} nodes respond", status.nodes.len());
         for (id, reply) in &status.nodes {
@@ -130,7 +131,7 @@ async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
     wait_unready(third, &[&silent, "not in a cluster either"]).await;
     wait_cli_error(&cluster, 3, &["status"], &silent).await;
     wait_rejects_clients(&cluster, 2, "belongs to no cluster yet").await;
-    let checked = until("a health check", RECOVERY_TIMEOUT, || async {
+    let checked = until("a health check", || async {
         let mut health = HealthClient::new(connect(&cluster.address(3)).await?);
         anyhow::Ok(health.check(HealthCheckRequest::default()).await?.into_inner())
     })
@@ -160,8 +161,8 @@ async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
     let first = restart(&mut cluster, 1, &flags);
     wait_unready(first, &["node 1 (n1)", "cannot be replaced", "quorum"]).await;
     restart(&mut cluster, 2, &flags);
-    until("the replacement", RECOVERY_TIMEOUT, || get(first, "/readyz")).await;
-    let status = until("a status", RECOVERY_TIMEOUT, || cluster.status_of(1)).await;
+    until("the replacement", || get(first, "/readyz")).await;
+    let status = until("a status", || cluster.status_of(1)).await;
     let states: Vec<_> = status
         .members
         .iter()
@@ -243,7 +244,7 @@ async fn bootstrap_flag_does_not_serve_a_second_cluster() {
     let port = restart(&mut cluster, 1, &asking);
     wait_unready(port, &[&b, "Connection refused"]).await;
     let second = restart(&mut cluster, 2, &format!("--join={a}"));
-    until("the second node", RECOVERY_TIMEOUT, || get(second, "/readyz")).await;
+    until("the second node", || get(second, "/readyz")).await;
 
     cluster.node(1).kill();
     cluster.node(1).wipe();
@@ -260,7 +261,7 @@ async fn bootstrap_flag_does_not_serve_a_second_cluster() {
     // Without seeds, the node cannot know of a cluster that does not call it in time.
     cluster.node(2).pause();
     let port = restart(&mut cluster, 1, "--bootstrap");
-    until("the second cluster", RECOVERY_TIMEOUT, || get(port, "/readyz")).await;
+    until("the second cluster", || get(port, "/readyz")).await;
     cluster.node(2).resume();
     wait_unready(port, &["has created a cluster of its own"]).await;
     wait_rejects_clients(&cluster, 1, "is expected at this address").await;
@@ -298,9 +299,9 @@ async fn development_directory_grows_into_an_ipv6_cluster_and_leaves_it() {
     assert_kept(&cluster, &id).await;
 
     wait_cli_done(&cluster, 2, &["leave", "n1", "--force"], "no node named n1").await;
-    assert!(cluster.node(1).wait_for_exit(RECOVERY_TIMEOUT).await.success());
+    assert!(cluster.node(1).wait_for_exit().await.success());
     cluster.node(1).start().expect("spawn the server");
-    assert!(!cluster.node(1).wait_for_exit(RECOVERY_TIMEOUT).await.success());
+    assert!(!cluster.node(1).wait_for_exit().await.success());
     let log = cluster.node(1).log();
     assert!(
         log.contains("node 1 was removed from the cluster") && log.contains("delete the directory"),

@@ -3,11 +3,11 @@
 use std::process::Command;
 use std::time::Duration;
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{StartMode, server_binary};
 use bristlecone_cluster_tests::preload::FakeDns;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_tier::tier;
 
 use super::{assert_error, assert_success};
@@ -81,9 +81,9 @@ async fn nodes_connect_despite_dns_failures() {
         for number in [1, 2] {
             let api = Api::once(&cluster.address(number));
             let id = format!("{round}-{number}");
-            until(&id, RECOVERY_TIMEOUT, || api.start(&id, "W", "q", &(), &id)).await;
+            until(&id, || api.start(&id, "W", "q", &(), &id)).await;
         }
-        until("a status of both nodes", RECOVERY_TIMEOUT, || async {
+        until("a status of both nodes", || async {
             anyhow::ensure!(cluster.status_of(1).await?.nodes.len() == 2);
             Ok(())
         })

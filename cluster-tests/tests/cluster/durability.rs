@@ -6,12 +6,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
+use bristlecone_cluster_tests::cluster::{META_GROUP, leader_of};
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::node::{Location, StartMode};
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{TIMEOUT, sleep_for, until};
 use bristlecone_storage::vfs::RealVfs;
 use bristlecone_storage::vfs::corruption::{CorruptionKind, Image};
 use bristlecone_tier::tier;
@@ -63,7 +63,7 @@ impl Scenario {
             started.extend(start_workflows(&cluster.addresses(), "large", 70, 1_000_000).await);
         }
         // Retry the copy, because the node may rename a new spare segment in the background.
-        let earlier_log = until("a copy of the log", RECOVERY_TIMEOUT, || async {
+        let earlier_log = until("a copy of the log", || async {
             Image::capture(&RealVfs, &data.join("log"))
         });
         let earlier_log = earlier_log.await;
@@ -165,7 +165,7 @@ impl Scenario {
     async fn wait_serves_or_exits(&mut self, path: &Path, case: &str) -> bool {
         let api = Api::once(&self.cluster.address(CORRUPTED));
         let node = self.cluster.node(CORRUPTED);
-        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        let deadline = Instant::now() + TIMEOUT;
         for id in &self.started {
             loop {
                 if let Some(status) = node.exit_status() {
@@ -268,34 +268,30 @@ async fn rejects_removal_that_would_break_a_quorum() {
     cluster.wait_healthy().await;
     let started = start_workflows(&cluster.addresses(), "kept", 12, 10).await;
     // Once placement has settled, pick two replicas of one shard.
-    let (shard, down) = until(
-        "five meta group voters and balanced replicas",
-        RECOVERY_TIMEOUT,
-        || async {
-            let status = cluster.status().await?;
-            let voters = |group| leader_of(&status, group).map_or_default(|(_, group)| group.voters.clone());
-            let held = |node: &u64| {
-                status
-                    .shards
-                    .iter()
-                    .filter(|shard| shard.replicas.contains(node))
-                    .count()
-            };
-            anyhow::ensure!(voters(META_GROUP).len() == 5 && voters(META_GROUP).iter().all(|node| held(node) == 3));
-            anyhow::ensure!(
-                status
-                    .shards
-                    .iter()
-                    .all(|shard| shard.replicas.len() == 3 && voters(shard.group_id) == shard.replicas)
-            );
-            let shard = &status.shards[0];
-            let holders = cluster
-                .numbers()
-                .into_iter()
-                .filter(|number| shard.replicas.contains(&cluster.id_in_status(&status, *number)));
-            Ok((shard.group_id, holders.take(2).collect::<Vec<_>>()))
-        },
-    )
+    let (shard, down) = until("five meta group voters and balanced replicas", || async {
+        let status = cluster.status().await?;
+        let voters = |group| leader_of(&status, group).map_or_default(|(_, group)| group.voters.clone());
+        let held = |node: &u64| {
+            status
+                .shards
+                .iter()
+                .filter(|shard| shard.replicas.contains(node))
+                .count()
+        };
+        anyhow::ensure!(voters(META_GROUP).len() == 5 && voters(META_GROUP).iter().all(|node| held(node) == 3));
+        anyhow::ensure!(
+            status
+                .shards
+                .iter()
+                .all(|shard| shard.replicas.len() == 3 && voters(shard.group_id) == shard.replicas)
+        );
+        let shard = &status.shards[0];
+        let holders = cluster
+            .numbers()
+            .into_iter()
+            .filter(|number| shard.replicas.contains(&cluster.id_in_status(&status, *number)));
+        Ok((shard.group_id, holders.take(2).collect::<Vec<_>>()))
+    })
     .await;
     let up = cluster
         .numbers()
@@ -335,7 +331,7 @@ async fn rejects_removal_that_would_break_a_quorum() {
             .expect("the shard is back with two of its three replicas");
     }
     cluster.node(down[0]).kill();
-    until("the removal", RECOVERY_TIMEOUT, || async {
+    until("the removal", || async {
         // The meta group may be electing a leader.
         let output = cluster.cli(up, &["remove", &names[1], "--force", "--accept-data-loss"]);
         let said = super::stdout(&output) + &super::stderr(&output);
@@ -356,7 +352,7 @@ async fn failed_join_does_not_prevent_a_quorum() {
     // The node is assigned an id, and then fails to store it.
     fs::create_dir_all(cluster.node(ghost).data_dir().join("identity.new")).expect("created");
     cluster.node(ghost).start().expect("spawn the server");
-    assert!(!cluster.node(ghost).wait_for_exit(RECOVERY_TIMEOUT).await.success());
+    assert!(!cluster.node(ghost).wait_for_exit().await.success());
     assert!(assert_success(&cluster.cli(1, &["members"])).contains("n4"));
 
     cluster.kill_all();

@@ -8,11 +8,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::scrape::metric;
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, Node, until, within};
+use bristlecone_cluster_tests::wait::{until, until_costly, within};
+use bristlecone_cluster_tests::{Cluster, Node};
 use bristlecone_tier::tier;
 use futures::future::join_all;
 use rustix::fs::{CWD, FileType, Mode, OFlags, fcntl_setfl, mknodat};
@@ -38,7 +37,7 @@ async fn assert_serves(node: &Node, id: &str) {
 }
 
 async fn wait_metric(port: u16, name: &str, holds: fn(f64) -> bool) {
-    until_costly(name, RECOVERY_TIMEOUT, || async {
+    until_costly(name, || async {
         let value = metric(port, name).await;
         if value.is_some_and(holds) { Ok(()) } else { Err(value) }
     })
@@ -98,7 +97,7 @@ async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
 
         node.flags = vec!["--config=missing.toml".to_string()];
         node.start_command(node.command(), redirect).expect("spawn the server");
-        assert_eq!(node.wait_for_exit(RECOVERY_TIMEOUT).await.code(), Some(1));
+        assert_eq!(node.wait_for_exit().await.code(), Some(1));
     }))
     .await;
 }
@@ -129,10 +128,7 @@ async fn a_stalled_log_drops_lines_and_reports_them_when_it_recovers() {
         let mut lines = lines.map(|line| serde_json::from_str::<serde_json::Value>(&line).expect("whole lines"));
         lines.find(|line| line["message"] == "log lines were dropped")
     });
-    let report = within("the report", RECOVERY_TIMEOUT, report)
-        .await
-        .expect("read")
-        .expect("logged");
+    let report = within("the report", report).await.expect("read").expect("logged");
     assert!(report["buffer_full"].as_u64() > Some(1_000), "{report}");
     assert_serves(node, "after the reader has gone").await;
     assert!(node.stop().await.success());
@@ -158,7 +154,7 @@ async fn bad_connections_cannot_flood_the_log() {
                     .write_all(b"GET /nothing HTTP/1.0\r\nPadding: longer than any preface\r\n\r\n")
                     .await,
             );
-            drop(within("the connection", RECOVERY_TIMEOUT, stream.read_to_end(&mut Vec::new())).await);
+            drop(within("the connection", stream.read_to_end(&mut Vec::new())).await);
         }
     }
     assert!(node.stop().await.success());
@@ -236,7 +232,7 @@ async fn blocking_or_endless_configuration_file_does_not_hang_the_node() {
             Mode::empty(),
         )
     };
-    let _writer = until("a reader", RECOVERY_TIMEOUT, open).await;
+    let _writer = until("a reader", open).await;
     assert!(node.stop().await.success());
 
     for flag in ["--config", "--dynamic-config"] {

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::cluster::{META_GROUP, leader_of};
+use bristlecone_cluster_tests::wait::{sleep_for, until};
 use bristlecone_tier::tier;
 use rand::RngExt;
 
@@ -19,11 +19,10 @@ const SHARDS: usize = 6;
 const WORKFLOWS: usize = 32 * SHARDS;
 const BYTES: usize = 128 << 10;
 const RATE: &str = "16mbit";
-const MOVES_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// In the `ci` tier, this is covered by `moves::leaders_crash_while_shards_move`, the growth test in `placement` and
 /// the simulation scenario `replace-all-nodes`.
-#[tier(long, alone, slow, no_rotation, needs(root, tc))]
+#[tier(long, alone, slow, needs(root, tc))]
 async fn three_nodes_join_and_the_first_three_leave_at_once() {
     let mut cluster = Cluster::on_machines("growth", 3);
     // Six shards suit six nodes, so none splits and the moves stay large. `placement.rs` has growth with splits.
@@ -68,7 +67,7 @@ async fn three_nodes_join_and_the_first_three_leave_at_once() {
 /// Waits until the replicas are spread evenly over `nodes` nodes. The status must show a copy in the meantime.
 async fn wait_until_spread(cluster: &Cluster, nodes: usize, meta_voters: usize) {
     let has_shown_copy = Cell::new(false);
-    until("the moves to end", MOVES_TIMEOUT, || async {
+    until("the moves to end", || async {
         sleep_for(Duration::from_millis(250)).await;
         has_shown_copy.set(has_shown_copy.get() || stdout(&cluster.cli(4, &["status"])).contains(", copied "));
         let status = cluster.status().await?;
@@ -98,7 +97,7 @@ async fn wait_until_spread(cluster: &Cluster, nodes: usize, meta_voters: usize) 
 /// Waits until each of the first nodes, which has given up a shard, has flushed its rows and freed that shard's space.
 async fn wait_for_disk_space(cluster: &Cluster) {
     let total = (WORKFLOWS * BYTES) as u64;
-    until("disk space", RECOVERY_TIMEOUT, || async {
+    until("disk space", || async {
         sleep_for(Duration::from_millis(250)).await;
         let status = cluster.status().await?;
         let first = (1..=3).map(|id| {

@@ -5,11 +5,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::ensure;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::preload::FakeDns;
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, scrape, until};
+use bristlecone_cluster_tests::wait::{until, until_costly};
+use bristlecone_cluster_tests::{Cluster, scrape};
 use bristlecone_tier::tier;
 
 use super::{assert_success, stdout, wait_cli_success};
@@ -42,7 +41,7 @@ async fn an_idle_node_is_unready_until_every_peer_resolves_its_new_address() {
     let logged = cluster.node(3).log().len();
     cluster.node(3).start().expect("spawn the server");
     let unready_with = async |reason: &str| {
-        until(reason, RECOVERY_TIMEOUT, || async {
+        until(reason, || async {
             let body = scrape::get(port, "/readyz").await.expect_err("unready").to_string();
             if body.contains(reason) { Ok(()) } else { Err(body) }
         })
@@ -138,7 +137,7 @@ async fn a_file_that_would_stop_a_restart_makes_the_cluster_unhealthy() {
 
 /// Waits until `cluster health` fails with a report that contains `problem`, and returns the report.
 async fn wait_unhealthy(cluster: &Cluster, number: usize, problem: &str) -> String {
-    until_costly(problem, RECOVERY_TIMEOUT, || async {
+    until_costly(problem, || async {
         let output = cluster.cli(number, &["health"]);
         let report = stdout(&output);
         let mut problems = report.lines().filter(|line| !line.starts_with("warning"));

@@ -1,11 +1,10 @@
 //! The HTTP port shares TLS, authorization, the audit log, time limits and shutdown with the API port.
 
 use anyhow::{Context, ensure};
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::node::StartMode;
 use bristlecone_cluster_tests::secure::TlsClient;
-use bristlecone_cluster_tests::wait::within;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{until, within};
 use bristlecone_tier::tier;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
@@ -46,13 +45,9 @@ async fn calls_are_encrypted_authorized_and_attributed() {
     assert_eq!((status, &denied["message"]), (403, &json!("Request unauthorized.")));
     // A stall can exceed the time limit of a handshake.
     for (path, expected) in [("/swagger.json", 403), ("/api/v1/system-info", 200)] {
-        assert_eq!(
-            until(path, RECOVERY_TIMEOUT, || anonymous.get(port, path)).await.0,
-            expected,
-            "{path}"
-        );
+        assert_eq!(until(path, || anonymous.get(port, path)).await.0, expected, "{path}");
     }
-    until("the hint for a plaintext client", RECOVERY_TIMEOUT, || async {
+    until("the hint for a plaintext client", || async {
         let response = exchange(&address, "GET /api/v1/system-info HTTP/1.0\r\n\r\n").await?;
         ensure!(response.contains("This port uses TLS"), "{response}");
         Ok(())
@@ -60,7 +55,7 @@ async fn calls_are_encrypted_authorized_and_attributed() {
     .await;
 
     assert_eq!(http2(&admin, &address, WORKFLOW, START).await.0, 200);
-    let history = until("the history", RECOVERY_TIMEOUT, || async {
+    let history = until("the history", || async {
         let (status, body) = admin.get(port, &format!("{WORKFLOW}/history")).await?;
         ensure!(status == 200, "{body}");
         Ok(serde_json::from_str::<Value>(&body)?)
@@ -74,7 +69,7 @@ async fn calls_are_encrypted_authorized_and_attributed() {
 
     let (status, blocked) = http2(&admin, &format!("localhost:{port}"), WORKFLOW, START).await;
     assert_eq!((status, &blocked["message"]), (403, &json!("Host not allowed")));
-    until("the denial in the audit log", RECOVERY_TIMEOUT, || async {
+    until("the denial in the audit log", || async {
         let log = std::fs::read_to_string(&audit)?;
         log.lines()
             .find(|line| line.contains("StartWorkflowExecution") && line.contains("denied"))
@@ -90,7 +85,7 @@ async fn the_port_follows_the_life_of_its_node() {
     let address = cluster.http_address(1);
     let get = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     let wait_for = async |request: String, expected: &str| {
-        until(expected, RECOVERY_TIMEOUT, || async {
+        until(expected, || async {
             let response = exchange(&address, &request).await?;
             ensure!(response.contains(expected), "{response}");
             Ok(response)
@@ -131,9 +126,7 @@ async fn the_port_follows_the_life_of_its_node() {
     // The interim response shows that the call has been admitted.
     let request = request.replace("Connection: close", "Expect: 100-continue\r\nContent-Length: 1");
     poll.write_all(request.as_bytes()).await.expect("written");
-    within("the interim response", RECOVERY_TIMEOUT, poll.read_u8())
-        .await
-        .expect("a byte");
+    within("the interim response", poll.read_u8()).await.expect("a byte");
     poll.write_all(b" ").await.expect("written");
     let mut response = String::new();
     let (status, read) = tokio::join!(cluster.node(1).stop(), poll.read_to_string(&mut response));
@@ -146,7 +139,7 @@ async fn the_port_follows_the_life_of_its_node() {
 
 /// Posts `body` over HTTP/2, until the node is available.
 async fn http2(client: &TlsClient, address: &str, path: &str, body: &'static str) -> (u16, Value) {
-    until(path, RECOVERY_TIMEOUT, || async {
+    until(path, || async {
         let request = http::Request::post(path).body(Body::new(Full::new(Bytes::from_static(body.as_bytes()))))?;
         let (head, body) = client.channel(address).oneshot(request).await?.into_parts();
         ensure!(head.version == http::Version::HTTP_2 && head.status != 503, "{head:?}");

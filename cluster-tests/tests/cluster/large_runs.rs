@@ -8,8 +8,8 @@ use std::time::Duration;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, check_history, execution, payloads};
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::node::free_port;
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, archival, scrape, until};
+use bristlecone_cluster_tests::wait::{sleep_for, until_limit};
+use bristlecone_cluster_tests::{Cluster, archival, scrape};
 use bristlecone_proto::Name;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes as CommandAttributes;
 use bristlecone_proto::temporal::api::command::v1::{
@@ -118,7 +118,7 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
         assert_eq!(activity.workflow_execution, Some(execution("w", &run_id)));
 
         archival::enable(&api, &uri, archival::SHORT_RETENTION).await;
-        until("the purge of the base run", Duration::from_secs(600), || async {
+        until_limit("the purge of the base run", Duration::from_secs(600), || async {
             if archival::is_stored(&api, "w", &base).await {
                 Err(())
             } else {
@@ -371,7 +371,7 @@ async fn reset(api: &Api, workflow_id: &str, run_id: &str, point: i64, request_i
 
 /// Waits until another run than `run_id` is the current one, and returns its id.
 async fn next_run(api: &Api, run_id: &str) -> String {
-    until("the reset", Duration::from_secs(600), || async {
+    until_limit("the reset", Duration::from_secs(600), || async {
         let current = api
             .describe("w")
             .await

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
 use bristlecone_cluster_tests::backup::{self, Backups};
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
+use bristlecone_cluster_tests::cluster::connect;
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_cluster_tests::{Cluster, archival, scrape};
@@ -127,7 +127,7 @@ async fn read_so_far(cluster: &Cluster, port: u16) -> [f64; 2] {
         // This lookup makes the next sample differ.
         let unknown = other.describe(&rand::random::<u64>().to_string()).await;
         assert_eq!(unknown.expect_err("no such workflow").code(), Code::NotFound);
-        until_costly("a sample", RECOVERY_TIMEOUT, || async {
+        until_costly("a sample", || async {
             ensure!(Some(metric("storage_read_rows").await?) != before, "there is none yet");
             Ok(())
         })
@@ -147,7 +147,7 @@ async fn delete_namespace(cluster: &Cluster, api: &Api) {
         ..Default::default()
     };
     operator.delete_namespace(request).await.expect("deleted");
-    until_costly("the end of the namespace's record", 2 * RECOVERY_TIMEOUT, || async {
+    until_costly("the end of the namespace's record", || async {
         let request = DescribeNamespaceRequest {
             id: id.clone(),
             ..Default::default()

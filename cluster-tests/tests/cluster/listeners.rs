@@ -5,11 +5,11 @@ mod http2;
 use std::process::Stdio;
 use std::time::Duration;
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
 use bristlecone_cluster_tests::node::{StartMode, free_port, server_binary};
 use bristlecone_cluster_tests::scrape::{get, metric};
-use bristlecone_cluster_tests::wait::{sleep_for, until_costly};
-use bristlecone_cluster_tests::{Cluster, until, within};
+use bristlecone_cluster_tests::wait::{sleep_for, until, until_costly, within, within_limit};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::PollActivityTaskQueueRequest;
 use bristlecone_tier::tier;
@@ -24,7 +24,8 @@ use tokio::time::Instant;
 use self::http2::{ANY_STREAM, HEALTH_CHECK, Http2, PREFACE};
 use crate::assert_success;
 
-const TIMEOUT: Duration = Duration::from_secs(45);
+/// Less than the default times after which a silent connection is closed, so that only the cause under test closes one.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL: &str = "/temporal.api.workflowservice.v1.WorkflowService/PollActivityTaskQueue";
 /// The lowest open-file limit that a node accepts. It leaves 46 connections for the API, 32 for peers, 16 for metrics.
 const OPEN_FILES: usize = 256;
@@ -74,7 +75,7 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     node.flags.push(format!("--metrics-port={port}"));
     node.open_files = Some(100);
     node.start().expect("spawn the server");
-    assert_eq!(node.wait_for_exit(TIMEOUT).await.code(), Some(1));
+    assert_eq!(node.wait_for_exit().await.code(), Some(1));
     assert!(
         node.log()
             .contains("the limit on open files is 100, but a node needs at least 256"),
@@ -90,7 +91,7 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
         node.location.internal.clone(),
         format!("127.0.0.1:{port}"),
     ];
-    until("readiness", TIMEOUT, || get(port, "/readyz")).await;
+    until("readiness", || get(port, "/readyz")).await;
     let mut established = Http2::connect(&ports[0]).await;
     assert!(established.is_served(1).await);
 
@@ -123,7 +124,7 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
             .count();
         assert!(open < OPEN_FILES * 3 / 4, "{open} open files leave too few for storage");
     }
-    until_costly("cluster health", TIMEOUT, || async {
+    until_costly("cluster health", || async {
         let output = cluster.cli(1, &["health"]);
         output.status.success().then_some(()).ok_or(output)
     })
@@ -157,7 +158,7 @@ async fn operators_are_served_while_every_connection_is_busy() {
     cluster.wait_healthy().await;
     let address = cluster.address(1);
     let mut pollers = JoinSet::new();
-    let rejected = until("a full port", TIMEOUT, || {
+    let rejected = until("a full port", || {
         let api = Api::once(&address).with_timeouts(Duration::from_secs(70), Duration::ZERO);
         pollers.spawn(async move {
             api.call(poll(), |mut client, request| async move {
@@ -188,8 +189,8 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
     cluster.start_all();
     let api = cluster.address(1);
     let unjoined = cluster.address(2);
-    until("readiness", TIMEOUT, || get(port, "/readyz")).await;
-    until("the waiting node", TIMEOUT, || TcpStream::connect(&unjoined)).await;
+    until("readiness", || get(port, "/readyz")).await;
+    until("the waiting node", || TcpStream::connect(&unjoined)).await;
     let mut quiet = Http2::connect(&api).await;
     let internal = cluster.node(1).location.internal.clone();
     let metrics = format!("127.0.0.1:{port}");
@@ -208,7 +209,7 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
         b"GET /readyz HTTP/1.1\r\nHost: a\r\nConnection: keep-alive\r\n\r\n",
         false,
     ));
-    within("every unfinished handshake", TIMEOUT, join_all(cases)).await;
+    within_limit("every unfinished handshake", CLOSE_TIMEOUT, join_all(cases)).await;
     wait_closed(port, "api", "handshake_timeout").await;
     wait_closed(port, "metrics", "handshake_timeout").await;
     assert!(
@@ -223,7 +224,7 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
         drop(stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n").await);
         hung.push(stream);
     }
-    within("a probe", TIMEOUT, get(port, "/healthz"))
+    within("a probe", get(port, "/healthz"))
         .await
         .expect("hung scrapers do not block probes");
 }
@@ -244,7 +245,7 @@ async fn accept_errors_cause_no_busy_loop_or_exit() {
     };
     let started = Instant::now();
     set_limit(Some(3)).expect("the test owns the process");
-    let (mut client, probe, ()) = within("recovery", TIMEOUT, async {
+    let (mut client, probe, ()) = within_limit("recovery", CLOSE_TIMEOUT, async {
         tokio::join!(
             Http2::connect(&server.address),
             get(server.metrics_port, "/healthz"),
@@ -294,7 +295,7 @@ async fn old_connection_gets_goaway_and_its_calls_finish() {
     let mut earlier = Http2::connect(&address).await;
     set_age("1500ms");
     // The change applies to connections that are already open.
-    within("the first GOAWAY", TIMEOUT, earlier.await_goaway()).await;
+    within_limit("the first GOAWAY", CLOSE_TIMEOUT, earlier.await_goaway()).await;
 
     let long_poll = async {
         let mut client = Http2::connect(&address).await;
@@ -311,7 +312,7 @@ async fn old_connection_gets_goaway_and_its_calls_finish() {
         client.await_close().await;
     };
     let late = async { finishes_calls_after_goaway(begin_late_call(&address).await).await };
-    within("every case", TIMEOUT, async {
+    within_limit("every case", CLOSE_TIMEOUT, async {
         tokio::join!(long_poll, never_finished, late)
     })
     .await;
@@ -332,7 +333,7 @@ async fn idle_and_dead_connections_are_closed() {
         let server = DevServer::start(&["frontend.keepAliveTime=1", "frontend.keepAliveTimeout=1"]).await;
         Http2::connect(&server.address).await.await_close().await;
     };
-    within("both connections", TIMEOUT, async { tokio::join!(idle, dead) }).await;
+    within_limit("both connections", CLOSE_TIMEOUT, async { tokio::join!(idle, dead) }).await;
 }
 
 #[tier(ci, idle)]
@@ -356,7 +357,10 @@ async fn a_stopping_node_finishes_calls_within_the_drain_time() {
         assert!(server.process.wait().await.expect("wait for the process").success());
         assert!(signalled.elapsed() >= Duration::from_secs(2));
     };
-    within("both stops", TIMEOUT, async { tokio::join!(finished, unfinished) }).await;
+    within_limit("both stops", CLOSE_TIMEOUT, async {
+        tokio::join!(finished, unfinished)
+    })
+    .await;
 }
 
 /// Returns a connection on which the server has received the headers of stream 1 and is waiting for its message.
@@ -402,7 +406,7 @@ async fn hold(address: &str, opening: &[u8], drips: bool) {
 
 async fn wait_closed(metrics_port: u16, port: &str, reason: &str) {
     let series = format!("listener_connections_closed{{port=\"{port}\",reason=\"{reason}\"}}");
-    until_costly(&series, TIMEOUT, || async {
+    until_costly(&series, || async {
         metric(metrics_port, &series).await.ok_or("not counted")
     })
     .await;

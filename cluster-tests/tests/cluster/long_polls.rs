@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::program::Program;
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, mode, until};
+use bristlecone_cluster_tests::wait::{sleep_for, until};
+use bristlecone_cluster_tests::{Cluster, mode};
 use bristlecone_proto::grpc::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -80,7 +79,7 @@ async fn waiting_clients_outlast_leader_changes_a_lost_quorum_and_their_node() {
 async fn unconfirmed_key_is_only_told_to_poll_again(cluster: &Cluster, key: &str) {
     let client = || WorkflowServiceClient::new(cluster.certs().anonymous().channel(&cluster.address(1)));
     let namespace = || "default".to_owned();
-    until("an unconfirmed key", RECOVERY_TIMEOUT, || async {
+    until("an unconfirmed key", || async {
         let read = GetWorkflowExecutionHistoryRequest {
             namespace: namespace(),
             ..Default::default()

@@ -69,14 +69,14 @@ mod workflow_tasks;
 use std::process::Output;
 
 use anyhow::ensure;
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::Cluster;
+use bristlecone_cluster_tests::cluster::{META_GROUP, leader_of};
+use bristlecone_cluster_tests::wait::{until, until_costly};
 use bristlecone_proto::admin::ClusterStatusResponse;
 
 /// Waits for a status in which every group has a leader. On a busy machine, a status can lack a slow node's reply.
 async fn status_with_leaders(cluster: &Cluster) -> ClusterStatusResponse {
-    until("a leader for every group", RECOVERY_TIMEOUT, || async {
+    until("a leader for every group", || async {
         let status = cluster.status().await?;
         for group in status.shards.iter().map(|shard| shard.group_id).chain([META_GROUP]) {
             ensure!(leader_of(&status, group).is_some(), "group {group} has no leader");
@@ -103,7 +103,7 @@ async fn wait_cli_success(cluster: &Cluster, number: usize, arguments: &[&str]) 
 
 /// Repeats `run` until it succeeds and prints `expected`, and returns its output.
 async fn wait_output(run: impl Fn() -> Output, what: &str, expected: &str) -> Output {
-    until_costly(what, RECOVERY_TIMEOUT, || async {
+    until_costly(what, || async {
         let output = run();
         if output.status.success() && stdout(&output).contains(expected) {
             Ok(output)
@@ -122,7 +122,7 @@ async fn wait_cli_done(cluster: &Cluster, number: usize, arguments: &[&str], rep
 
 /// Like [`wait_cli_done`], for any command.
 async fn wait_done(run: impl Fn() -> Output, repeated: &str) {
-    until_costly(&format!("success or {repeated:?}"), RECOVERY_TIMEOUT, || async {
+    until_costly(&format!("success or {repeated:?}"), || async {
         let output = run();
         if output.status.success() || stderr(&output).contains(repeated) {
             Ok(())
@@ -141,7 +141,7 @@ async fn wait_cli_error(cluster: &Cluster, number: usize, arguments: &[&str], me
 
 /// Like [`wait_cli_error`], for any command.
 async fn wait_error(run: impl Fn() -> Output, message: &str) {
-    until(message, RECOVERY_TIMEOUT, || async {
+    until(message, || async {
         let output = run();
         assert_eq!(output.status.code(), Some(1), "{output:?}");
         if stderr(&output).contains(message) {

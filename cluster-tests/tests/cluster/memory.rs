@@ -8,12 +8,12 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
 use bristlecone_cluster_tests::cluster::fetch_status;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::scrape::metric;
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{sleep_for, until};
 use bristlecone_proto::temporal::api::workflowservice::v1::RespondWorkflowTaskCompletedRequest;
 use bristlecone_tier::tier;
 use futures::FutureExt;
@@ -48,7 +48,7 @@ fn rejects_too_small_limit() {
 }
 
 /// In the `ci` tier, this is covered by `memory::queues` and `hostile` in the API fuzzer.
-#[tier(long, alone, slow, no_rotation)]
+#[tier(long, alone, slow)]
 async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
     let mut cluster = Cluster::unstarted("memory", 3);
     let metrics_ports = [1, 2, 3].map(|number| {
@@ -110,7 +110,7 @@ async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
     // Check for leaks: all memory charges are released once the callers disconnect.
     for port in metrics_ports {
         for account in ["uploads", "requests", "responses"] {
-            until("an empty account", TIMEOUT, || async {
+            until("an empty account", || async {
                 match metric(port, &format!("memory_budget_used_bytes{{account=\"{account}\"}}")).await {
                     Some(0.0) => Ok(()),
                     bytes => Err((account, bytes)),
@@ -159,7 +159,7 @@ impl Honest {
             let mut slowest = Duration::ZERO;
             while !is_done.load(Ordering::Relaxed) {
                 let begun = Instant::now();
-                until("an honest round", TIMEOUT, || self.round()).await;
+                until("an honest round", || self.round()).await;
                 slowest = slowest.max(begun.elapsed());
                 sleep_for(HONEST_PAUSE).await;
             }

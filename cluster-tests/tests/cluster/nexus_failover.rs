@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, check_history, result};
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::program::Program;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{TIMEOUT, until};
 use bristlecone_proto::temporal::api::history::v1::HistoryEvent;
 use bristlecone_proto::temporal::api::history::v1::history_event::Attributes;
 use bristlecone_proto::temporal::api::workflowservice::v1::CountWorkflowExecutionsRequest;
 use bristlecone_tier::tier;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of workflows that start just before each kill, and again just after it.
 const ORDERS_PER_BATCH: usize = 5;
 
@@ -77,7 +77,7 @@ async fn each_operation_has_one_outcome_while_nodes_are_killed() {
         namespace: "warehouse".into(),
         query: String::new(),
     };
-    until("the handler's workflows", TIMEOUT, || async {
+    until("the handler's workflows", || async {
         let count = api.call(request.clone(), async |mut client, request| {
             client.count_workflow_executions(request).await
         });
@@ -95,7 +95,7 @@ async fn each_operation_has_one_outcome_while_nodes_are_killed() {
 /// Waits until a restarted node sees all nodes ready. Waiting for balanced leaders could take another minute, because a
 /// node that starts on a busy machine may count as stalled.
 async fn wait_ready(cluster: &Cluster, number: usize) {
-    until("the restarted node", TIMEOUT, || async {
+    until("the restarted node", || async {
         let status = cluster.status_of(number).await?;
         let ready = status
             .nodes

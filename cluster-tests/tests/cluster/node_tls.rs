@@ -9,13 +9,12 @@ use std::process::Command;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::node::{Location, StartMode, free_port, server_binary};
 use bristlecone_cluster_tests::preload::ClockSkew;
-use bristlecone_cluster_tests::wait::until_costly;
+use bristlecone_cluster_tests::wait::{until, until_costly};
 use bristlecone_cluster_tests::worker::Worker;
-use bristlecone_cluster_tests::{Cluster, scrape, until};
+use bristlecone_cluster_tests::{Cluster, scrape};
 use bristlecone_proto::node::{FetchAuthority, Hello, request, response};
 use bristlecone_tier::tier;
 use serde_json::Value;
@@ -42,7 +41,7 @@ async fn intruders_learn_nothing_and_change_nothing() {
     assert_eq!(keyring.permissions().mode() & 0o777, 0o600);
 
     // Without credentials, a caller learns neither the cluster id nor the node id.
-    let answer = until("an answer in plaintext", RECOVERY_TIMEOUT, || async {
+    let answer = until("an answer in plaintext", || async {
         intruder::greet(&mut TcpStream::connect(&address).await?, &stolen.hello(2)).await
     });
     let answer = answer.await;
@@ -55,10 +54,7 @@ async fn intruders_learn_nothing_and_change_nothing() {
             ..Hello::default()
         }
     );
-    let (stream, given) = until("a verdict", RECOVERY_TIMEOUT, || {
-        intruder::dial(&address, ANONYMOUS, None)
-    })
-    .await;
+    let (stream, given) = until("a verdict", || intruder::dial(&address, ANONYMOUS, None)).await;
     let shown = stream.get_ref().1.peer_certificates().expect("a certificate")[0].to_vec();
     assert_eq!(given, verdict::NO_CREDENTIALS);
     assert!(!String::from_utf8_lossy(&shown).to_lowercase().contains("bristlecone"));
@@ -143,13 +139,7 @@ async fn intruders_learn_nothing_and_change_nothing() {
     for number in [plaintext, guessing, relayed, secured] {
         cluster.forget(number);
     }
-    assert_eq!(
-        until("a status", RECOVERY_TIMEOUT, || cluster.status())
-            .await
-            .members
-            .len(),
-        1
-    );
+    assert_eq!(until("a status", || cluster.status()).await.members.len(), 1);
 
     // The real node 2 joins with an expiring token, past connections that never speak.
     let _silent = futures::future::join_all((0..50).map(|_| TcpStream::connect(&address))).await;
@@ -304,7 +294,7 @@ async fn a_plaintext_cluster_turns_tls_on_and_off() {
         node_id: 9,
         authority_id: String::new(),
     };
-    until("a refusal", RECOVERY_TIMEOUT, || async {
+    until("a refusal", || async {
         let (mut stream, _) = intruder::dial(&address, &stolen.server_name(), Some(&forged)).await?;
         intruder::greet(&mut stream, &stolen.hello(9)).await?;
         let response = intruder::ask(&mut stream, request::Kind::FetchAuthority(fetch.clone())).await?;
@@ -424,7 +414,7 @@ async fn start_load(cluster: &Cluster) -> (Worker, Load) {
 
 /// Starts a rotation without waiting for it. A repeated attempt may find that an earlier one has taken effect.
 async fn start_rotation(cluster: &Cluster, flags: &[&str]) {
-    until("a rotation to start", RECOVERY_TIMEOUT, || async {
+    until("a rotation to start", || async {
         let output = cluster.cli(1, &[&["ca", "rotate", "--timeout=0s"], flags].concat());
         let has_started = output.status.code() != Some(1) || stderr(&output).contains("rotation is in progress");
         if has_started { Ok(()) } else { Err(output) }
@@ -454,7 +444,7 @@ async fn wait_nodes(cluster: &Cluster, what: &str, condition: impl Fn(&Value) ->
 }
 
 async fn wait_status(cluster: &Cluster, what: &str, condition: impl Fn(&[Value]) -> bool) -> Vec<Value> {
-    until_costly(what, RECOVERY_TIMEOUT, || async {
+    until_costly(what, || async {
         let status: Value = serde_json::from_slice(&cluster.cli(1, &["ca", "status", "-o", "json"]).stdout)?;
         let nodes = status["nodes"].as_array().expect("a list").clone();
         ensure!(condition(&nodes), "{status}");
@@ -464,16 +454,13 @@ async fn wait_status(cluster: &Cluster, what: &str, condition: impl Fn(&[Value])
 }
 
 async fn assert_verdict(address: &str, server_name: &str, own: Option<&Certified>, expected: u8) {
-    let (_, given) = until("a verdict", RECOVERY_TIMEOUT, || {
-        intruder::dial(address, server_name, own)
-    })
-    .await;
+    let (_, given) = until("a verdict", || intruder::dial(address, server_name, own)).await;
     assert_eq!(given, expected);
 }
 
 /// Asserts that a node accepts the certificate, but refuses the Hello and reveals nothing about itself.
 async fn assert_hello_refused(address: &str, server_name: &str, own: &Certified, hello: &Hello, message: &str) {
-    let answer = until("an answer", RECOVERY_TIMEOUT, || async {
+    let answer = until("an answer", || async {
         let (mut stream, given) = intruder::dial(address, server_name, Some(own)).await?;
         assert_eq!(given, verdict::ACCEPTED);
         intruder::greet(&mut stream, hello).await

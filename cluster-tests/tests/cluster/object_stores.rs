@@ -5,10 +5,10 @@ use std::process::{Command, Output};
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, closes, execution};
 use bristlecone_cluster_tests::archival::{self, SHORT_RETENTION, close_run, wait_purged};
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::object_store::BUCKET;
-use bristlecone_cluster_tests::{Cluster, ObjectStore, scrape, until};
+use bristlecone_cluster_tests::wait::until;
+use bristlecone_cluster_tests::{Cluster, ObjectStore, scrape};
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     GetWorkflowExecutionHistoryRequest, ListArchivedWorkflowExecutionsRequest,
 };
@@ -66,7 +66,7 @@ async fn a_store_that_lets_concurrent_creates_win_is_reported_and_still_holds_ba
     cluster.wait_healthy().await;
 
     // The server loses most races, but not all.
-    until("the failed test", RECOVERY_TIMEOUT, || async {
+    until("the failed test", || async {
         let output = cluster.command(1, "backup", &["schedule", "--to", &uri]);
         let is_reported = output.status.success() && stderr(&output).contains("concurrent writers create the same");
         if is_reported { Ok(()) } else { Err(output) }
@@ -128,14 +128,14 @@ async fn exercise(store: &ObjectStore, backups: &str, mistake: Mistake, defect: 
         api.start(workflow_id, "W", "unpolled", &"x".repeat(100_000), workflow_id)
             .await
             .expect("start a workflow");
-        until("a backup", RECOVERY_TIMEOUT, || async {
+        until("a backup", || async {
             let output = cluster.command(1, "backup", &["run", "--to", backups]);
             if output.status.success() { Ok(()) } else { Err(output) }
         })
         .await;
     }
     assert_success(&run(store, &["backup", "verify", "--from", backups]));
-    until("the test of conditional writes", RECOVERY_TIMEOUT, || async {
+    until("the test of conditional writes", || async {
         let output = cluster.command(1, "backup", &["schedule", "--to", backups]);
         let notes = stderr(&output);
         ensure!(
@@ -151,7 +151,7 @@ async fn exercise(store: &ObjectStore, backups: &str, mistake: Mistake, defect: 
     .await;
     let scheme = archive.split(':').next().expect("a scheme");
     let written = format!("object_store_bytes{{scheme=\"{scheme}\",operation=\"put\"}}");
-    until("the metric", RECOVERY_TIMEOUT, || async {
+    until("the metric", || async {
         scrape::metric(port, &written).await.ok_or(&written)
     })
     .await;
@@ -186,7 +186,7 @@ async fn exercise(store: &ObjectStore, backups: &str, mistake: Mistake, defect: 
 
 /// Waits until both a backup to `uri` and archival to it are rejected with `error`. A stall can cause other errors.
 async fn wait_rejected(cluster: &Cluster, api: &Api, uri: &str, error: &str) {
-    until(error, RECOVERY_TIMEOUT, || async {
+    until(error, || async {
         let scheduled = cluster.command(1, "backup", &["schedule", "--to", uri]);
         assert!(!scheduled.status.success());
         ensure!(stderr(&scheduled).contains(error), "{scheduled:?}");

@@ -1,22 +1,19 @@
 //! Cluster operations through `bristlecone cluster …`: status, join, leave, drain, remove and leadership transfer.
 
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, message_and_setting, payloads};
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, connect, leader_of};
+use bristlecone_cluster_tests::cluster::{META_GROUP, connect, leader_of};
 use bristlecone_cluster_tests::node::{Location, StartMode, server_binary};
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{until, until_costly};
 use bristlecone_proto::admin::LeaveNodeRequest;
 use bristlecone_proto::admin::leave_node_request::Step;
 use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_tier::tier;
 
 use super::{assert_error, assert_success, json, status_with_leaders, wait_cli_success};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tier(ci, idle)]
 async fn cli_prints_tables_json_and_exit_codes() {
@@ -30,7 +27,7 @@ async fn cli_prints_tables_json_and_exit_codes() {
         table.contains("LAST SUCCESS") && table.contains("namespace_deletion"),
         "{table}"
     );
-    until_costly("a success of every job, whichever node is asked", TIMEOUT, || async {
+    until_costly("a success of every job, whichever node is asked", || async {
         for node in 1..=3 {
             let status: serde_json::Value =
                 serde_json::from_slice(&cluster.cli(node, &["status", "-o", "json"]).stdout)?;
@@ -91,7 +88,7 @@ async fn cli_prints_tables_json_and_exit_codes() {
 
     let lost = cluster.id_of(3).await;
     cluster.node(3).kill();
-    until_costly("an unhealthy status", TIMEOUT, || async {
+    until_costly("an unhealthy status", || async {
         let health = cluster.cli(1, &["health", "-o", "json"]);
         ensure!(health.status.code() == Some(2), "still healthy");
         ensure!(
@@ -110,7 +107,7 @@ async fn cli_prints_tables_json_and_exit_codes() {
     assert_error(&cluster.cli(2, &["remove", "n3"]), "may come back");
     assert_success(&cluster.cli(2, &["remove", "n3", "--force"]));
     cluster.node(3).start().expect("spawn the server");
-    let ended = cluster.node(3).wait_for_exit(TIMEOUT).await;
+    let ended = cluster.node(3).wait_for_exit().await;
     assert!(!ended.success());
     assert!(
         cluster.node(3).log().contains("was removed"),
@@ -164,7 +161,7 @@ async fn leaders_are_transferred_and_drained() {
     // A node that the quorum needs cannot leave, so the command reports its progress when its timeout ends.
     cluster.node(3).kill();
     super::wait_cli_error(&cluster, 1, &["leave", "n2"], "1 of the 3 running nodes").await;
-    until("the progress of a leave", RECOVERY_TIMEOUT, || async {
+    until("the progress of a leave", || async {
         let output = cluster.cli(1, &["leave", "n2", "--force", "--timeout", "3s"]);
         if output.status.code() == Some(2) {
             Ok(())
@@ -183,7 +180,7 @@ async fn dynamic_configuration_is_reloaded() {
     cluster.node(1).flags = vec!["--dynamic-config".into(), file.display().to_string()];
     std::fs::write(&file, "limit.blobSize.error: 10\n").expect("written");
     cluster.node(1).start().expect("spawn the server");
-    assert_eq!(cluster.node(1).wait_for_exit(TIMEOUT).await.code(), Some(1));
+    assert_eq!(cluster.node(1).wait_for_exit().await.code(), Some(1));
     assert!(
         cluster
             .node(1)
@@ -209,10 +206,7 @@ async fn dynamic_configuration_is_reloaded() {
         ("Blob data size exceeds limit.", "limit.blobSize.error")
     );
     std::fs::write(&file, limited(1_000_000)).expect("written");
-    until("the new limit", TIMEOUT, || {
-        api.start("large", "W", "q", &input, "large")
-    })
-    .await;
+    until("the new limit", || api.start("large", "W", "q", &input, "large")).await;
     // After an invalid edit, the node keeps its previous configuration.
     std::fs::write(&file, "limit.blobSize.error: 10\n").expect("written");
     cluster
@@ -229,7 +223,7 @@ async fn dynamic_configuration_is_reloaded() {
     )
     .expect("written");
     let once = Api::once(&cluster.address(1));
-    until("a rate limit error", TIMEOUT, || async {
+    until("a rate limit error", || async {
         match once.describe("large").await {
             Err(status)
                 if message_and_setting(&status) == ("namespace rate limit exceeded", "frontend.namespaceRPS") =>
@@ -249,7 +243,7 @@ async fn nodes_join_and_leave_by_command() {
 
     let fourth = cluster.create(Location::local(), StartMode::Unjoined);
     cluster.node(fourth).start().expect("spawn the server");
-    until_costly("the unjoined node to respond", TIMEOUT, || async {
+    until_costly("the unjoined node to respond", || async {
         let output = cluster.cli(fourth, &["status"]);
         ensure!(
             super::stderr(&output).contains("belongs to no cluster yet"),
@@ -287,7 +281,7 @@ async fn nodes_join_and_leave_by_command() {
             .contains("was cancelled")
     );
     assert_success(&cluster.cli(2, &["leave", "n1"]));
-    let ended = cluster.node(1).wait_for_exit(TIMEOUT).await;
+    let ended = cluster.node(1).wait_for_exit().await;
     assert!(ended.success(), "{ended}");
     let members = json(&cluster.cli(2, &["members", "-o", "json"]), 0);
     let gone = members

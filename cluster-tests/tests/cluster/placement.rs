@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::ensure;
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
+use bristlecone_cluster_tests::cluster::{META_GROUP, leader_of};
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::wait::until_costly;
 use bristlecone_proto::admin::rebalance_step::Kind;
@@ -35,28 +35,24 @@ async fn growing_from_three_to_six_nodes_splits_and_spreads_once_unfrozen() {
     for _ in ZONES {
         cluster.add();
     }
-    until_costly(
-        "a dry run with three splits and nine moves",
-        RECOVERY_TIMEOUT,
-        || async {
-            let plan = cluster.dry_run().await?;
-            let splits = plan
-                .steps
-                .iter()
-                .filter(|step| matches!(step.kind, Some(Kind::Split(_))))
-                .count();
-            let moves = plan
-                .steps
-                .iter()
-                .filter(|step| matches!(step.kind, Some(Kind::MoveReplica(_))))
-                .count();
-            ensure!(
-                (splits, moves) == (3, 9) && plan.obstacle.contains("frozen"),
-                "{plan:?}"
-            );
-            Ok(())
-        },
-    )
+    until_costly("a dry run with three splits and nine moves", || async {
+        let plan = cluster.dry_run().await?;
+        let splits = plan
+            .steps
+            .iter()
+            .filter(|step| matches!(step.kind, Some(Kind::Split(_))))
+            .count();
+        let moves = plan
+            .steps
+            .iter()
+            .filter(|step| matches!(step.kind, Some(Kind::MoveReplica(_))))
+            .count();
+        ensure!(
+            (splits, moves) == (3, 9) && plan.obstacle.contains("frozen"),
+            "{plan:?}"
+        );
+        Ok(())
+    })
     .await;
     let status = cluster.status().await.expect("a status");
     assert!(status.shards.len() == 3 && status.shards.iter().all(|shard| shard.current_move.is_none()));
@@ -149,7 +145,7 @@ async fn a_dead_node_is_rebuilt_in_its_zone_and_is_used_again_when_it_returns() 
     let dead = cluster.id_of(3).await;
     cluster.node(3).kill();
     cluster.add();
-    let status = until_costly("the rebuild", RECOVERY_TIMEOUT, || async {
+    let status = until_costly("the rebuild", || async {
         let status = cluster.status().await?;
         for group in status.shards.iter().map(|shard| shard.group_id).chain([META_GROUP]) {
             let led = leader_of(&status, group).map(|(_, led)| led);
@@ -170,7 +166,7 @@ async fn a_dead_node_is_rebuilt_in_its_zone_and_is_used_again_when_it_returns() 
 
     wait_cli_success(&cluster, 1, &["rebalance", "--unfreeze"]).await;
     cluster.node(3).start().expect("start the node");
-    until_costly("the node to hold only new replicas", RECOVERY_TIMEOUT, || async {
+    until_costly("the node to hold only new replicas", || async {
         let status = cluster.status().await?;
         let assigned = status
             .shards
@@ -260,7 +256,7 @@ async fn start(cluster: &mut Cluster) -> AdminServiceClient<Channel> {
 
 /// Waits until no shard is moving, and the voters of each satisfy `condition`.
 async fn wait_for_voters(cluster: &Cluster, condition: impl Fn(&[u64]) -> bool) {
-    until_costly("the expected voters", RECOVERY_TIMEOUT, || async {
+    until_costly("the expected voters", || async {
         for shard in cluster.status().await?.shards {
             ensure!(shard.current_move.is_none() && condition(&shard.replicas), "{shard:?}");
         }
@@ -271,7 +267,7 @@ async fn wait_for_voters(cluster: &Cluster, condition: impl Fn(&[u64]) -> bool) 
 
 /// Waits until no split or move is left, and every shard has `factor` voters that cover all zones.
 async fn wait_balanced(cluster: &Cluster, factor: usize) -> ClusterStatusResponse {
-    until_costly("a balanced cluster", RECOVERY_TIMEOUT, || async {
+    until_costly("a balanced cluster", || async {
         let plan = cluster.dry_run().await?;
         let status = cluster.status().await?;
         // A busy machine can delay a transfer that the shard map already asks for.

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{TIMEOUT, until, until_costly};
 use bristlecone_proto::entity::{ChildClosed, Input, Send, input};
 use bristlecone_proto::temporal::api::command::v1::{
     Command, SignalExternalWorkflowExecutionCommandAttributes, command,
@@ -41,7 +41,6 @@ use super::isolation::{
 };
 use super::{assert_error, assert_success, json};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// A length that exceeds the store's limit on keys.
 const TOO_LONG: usize = 17_000;
 /// The length of a task queue name that fits into the key of an index row, but not into that of a task row.
@@ -87,7 +86,7 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
 
     // If an outbox message causes an oversized step, the message's sender records the rejection.
     create_schedule(&api, "poison", &long, true).await;
-    until("the backfill to finish", TIMEOUT, || async {
+    until("the backfill to finish", || async {
         let described = call!(
             api,
             describe_schedule,
@@ -249,7 +248,7 @@ async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
 
     // An empty poll lasts until its deadline, so use short ones.
     let worker = api.clone().with_timeouts(Duration::from_secs(4), TIMEOUT);
-    until("a poll to find the corrupt event", TIMEOUT, || async {
+    until("a poll to find the corrupt event", || async {
         let task = call!(
             worker,
             poll_workflow_task_queue,
@@ -318,7 +317,7 @@ async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
         .delete_namespace(request)
         .await
         .expect("deleted");
-    until("the removal of the namespace", TIMEOUT, || async {
+    until("the removal of the namespace", || async {
         let described = call!(
             api,
             describe_namespace,
@@ -392,7 +391,7 @@ async fn node_exits_when_history_read_finds_corrupt_file() {
         .history("large", "")
         .await
         .expect_err("a blob is corrupt");
-    assert_eq!(cluster.node(1).wait_for_exit(TIMEOUT).await.code(), Some(3));
+    assert_eq!(cluster.node(1).wait_for_exit().await.code(), Some(3));
     assert!(cluster.node(1).log().contains("is corrupt"));
 }
 
@@ -502,7 +501,7 @@ async fn start_quarantined(api: &Api, workflow_id: &str) {
 }
 
 async fn wait_for_quarantine(api: &Api, workflow_id: &str) {
-    until("the quarantine", TIMEOUT, || async {
+    until("the quarantine", || async {
         let error = api.describe(workflow_id).await.err();
         let is_quarantined =
             |error: &tonic::Status| error.code() == Code::FailedPrecondition && error.message().contains("quarantined");
@@ -514,7 +513,7 @@ async fn wait_for_quarantine(api: &Api, workflow_id: &str) {
 
 /// Waits until `quarantine list` lists exactly the `expected` ids.
 pub(super) async fn expect_quarantined(cluster: &Cluster, expected: &[&str]) {
-    until_costly("the list of quarantined workflows", TIMEOUT, || async {
+    until_costly("the list of quarantined workflows", || async {
         let listed = json(&cluster.command(1, "quarantine", &["list", "-o", "json"]), 0);
         let workflows = listed["workflows"].as_array().into_iter().flatten();
         let ids: BTreeSet<&str> = workflows

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT};
+use bristlecone_cluster_tests::cluster::META_GROUP;
 use bristlecone_cluster_tests::node::{Location, free_port};
 use bristlecone_cluster_tests::scrape::{get, metric, wait_for_problem};
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{until, until_costly};
 use bristlecone_proto::temporal::api::workflowservice::v1::ListWorkflowExecutionsRequest;
 use bristlecone_tier::tier;
 use serde_json::Value;
@@ -91,7 +91,7 @@ async fn a_lost_quorum_is_reported_everywhere() {
         &["transfer-leader", "--group", &META_GROUP.to_string(), "--to", "n1"],
     )
     .await;
-    until("the idle leader to sleep", RECOVERY_TIMEOUT, || async {
+    until("the idle leader to sleep", || async {
         let sleeping = metric(port, "raft_sleeping_groups").await;
         if sleeping >= Some(1.0) { Ok(()) } else { Err(sleeping) }
     })
@@ -112,7 +112,7 @@ async fn a_lost_quorum_is_reported_everywhere() {
         }
     }
     wait_for_metrics(port, &expected).await;
-    until("the reason in /readyz", RECOVERY_TIMEOUT, || async {
+    until("the reason in /readyz", || async {
         // Another task updates readiness, so it can lag behind the metrics.
         let response = get(port, "/readyz").await;
         ensure!(
@@ -169,7 +169,7 @@ async fn a_lost_quorum_is_reported_everywhere() {
         .start("w", "W", "q", &(), "w")
         .await
         .expect("the quorum is back");
-    until("readiness", RECOVERY_TIMEOUT, || get(port, "/readyz")).await;
+    until("readiness", || get(port, "/readyz")).await;
 }
 
 #[tier(ci, idle)]
@@ -194,20 +194,16 @@ fn unstarted_with_metrics(name: &str) -> (Cluster, u16) {
 
 /// Repeats a `cluster` command on node 1 until it exits with `code` and its JSON output is as expected.
 async fn wait_for(cluster: &Cluster, command: &[&str], code: i32, is_expected: impl Fn(&Value) -> bool) -> Value {
-    until_costly(
-        &format!("{command:?} to exit with {code}"),
-        RECOVERY_TIMEOUT,
-        || async {
-            let output = cluster.cli(1, &[command, &["-o", "json"]].concat());
-            let report = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
-            ensure!(
-                output.status.code() == Some(code) && is_expected(&report),
-                "{}: {report}",
-                output.status
-            );
-            Ok(report)
-        },
-    )
+    until_costly(&format!("{command:?} to exit with {code}"), || async {
+        let output = cluster.cli(1, &[command, &["-o", "json"]].concat());
+        let report = serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))?;
+        ensure!(
+            output.status.code() == Some(code) && is_expected(&report),
+            "{}: {report}",
+            output.status
+        );
+        Ok(report)
+    })
     .await
 }
 
@@ -231,14 +227,10 @@ fn has_voters(status: &Value, count: usize) -> bool {
 
 async fn wait_for_metrics(port: u16, expected: &[(impl AsRef<str>, f64)]) {
     for (name, value) in expected {
-        until_costly(
-            &format!("{} to be {value}", name.as_ref()),
-            RECOVERY_TIMEOUT,
-            || async {
-                let found = metric(port, name.as_ref()).await;
-                if found == Some(*value) { Ok(()) } else { Err(found) }
-            },
-        )
+        until_costly(&format!("{} to be {value}", name.as_ref()), || async {
+            let found = metric(port, name.as_ref()).await;
+            if found == Some(*value) { Ok(()) } else { Err(found) }
+        })
         .await;
     }
 }

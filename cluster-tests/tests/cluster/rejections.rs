@@ -4,16 +4,14 @@ use std::fs;
 use std::io::Write;
 use std::net::TcpStream;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::node::{Location, StartMode};
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_tier::tier;
 use rand::{Rng, SeedableRng};
-
-const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tier(ci, idle)]
 async fn rejects_node_of_another_cluster() {
@@ -30,7 +28,7 @@ async fn rejects_node_of_another_cluster() {
     other.node(1).stop().await;
     other.node(1).set_start_mode(StartMode::Join { seeds: vec![seed] });
     other.node(1).start().expect("spawn the server");
-    let ended = other.node(1).wait_for_exit(TIMEOUT).await;
+    let ended = other.node(1).wait_for_exit().await;
     assert_eq!(ended.code(), Some(1), "{ended}");
     assert!(
         other.node(1).log().contains("cluster ID mismatch"),
@@ -49,7 +47,7 @@ async fn rejects_another_cluster_at_a_members_address() {
     // with its disk unmounted.
     let mut other = Cluster::empty("taken");
     other.add_at(location.clone());
-    assert_eq!(other.node(1).wait_for_exit(TIMEOUT).await.code(), Some(1));
+    assert_eq!(other.node(1).wait_for_exit().await.code(), Some(1));
     assert!(
         other.node(1).log().contains("is expected at this address"),
         "{}",
@@ -65,7 +63,7 @@ async fn rejects_another_cluster_at_a_members_address() {
     // Our nodes dial the other cluster's node, and both sides log why the connection is rejected.
     ours.node(1).wait_for_log("cluster ID mismatch").await;
     other.node(1).wait_for_log("cluster ID mismatch").await;
-    until("the mismatch in the status", TIMEOUT, || async {
+    until("the mismatch in the status", || async {
         let status = super::stdout(&ours.cli(1, &["status"]));
         ensure!(
             status.contains("wrong-cluster") && status.contains("cluster ID mismatch"),
@@ -89,7 +87,7 @@ async fn rejects_foreign_data_directories() {
     let taken = cluster.node(2).data_dir();
     cluster.node(twin).set_data_dir(taken.clone());
     cluster.node(twin).start().expect("spawn the server");
-    assert_eq!(cluster.node(twin).wait_for_exit(TIMEOUT).await.code(), Some(1));
+    assert_eq!(cluster.node(twin).wait_for_exit().await.code(), Some(1));
     assert!(
         cluster.node(twin).log().contains("another process uses"),
         "{}",
@@ -105,7 +103,7 @@ async fn rejects_foreign_data_directories() {
     cluster.node(twin).set_data_dir(copied);
     cluster.node(twin).start().expect("spawn the server");
     let complaint = "copy of its data directory";
-    until("a log line about the copy", TIMEOUT, || {
+    until("a log line about the copy", || {
         let logs: Vec<String> = (1..=4).map(|number| cluster.node(number).log()).collect();
         async move {
             ensure!(logs.iter().any(|log| log.contains(complaint)), "no node has logged it");
@@ -122,7 +120,7 @@ async fn rejects_foreign_data_directories() {
     cluster.node(twin).set_data_dir(stranger.clone());
     cluster.node(twin).set_start_mode(StartMode::Bootstrap);
     cluster.node(twin).start().expect("spawn the server");
-    assert_eq!(cluster.node(twin).wait_for_exit(TIMEOUT).await.code(), Some(1));
+    assert_eq!(cluster.node(twin).wait_for_exit().await.code(), Some(1));
     assert!(
         cluster.node(twin).log().contains("no identity file"),
         "{}",

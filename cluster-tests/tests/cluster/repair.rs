@@ -11,10 +11,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::free_port;
-use bristlecone_cluster_tests::wait::{sleep_for, until_costly};
-use bristlecone_cluster_tests::{Cluster, Node, scrape, until};
+use bristlecone_cluster_tests::wait::{sleep_for, until, until_costly};
+use bristlecone_cluster_tests::{Cluster, Node, scrape};
 use bristlecone_storage::state::keys::{Key, META_SLOT};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Read, RocksOptions, RocksStore, StateStore};
 use bristlecone_tier::tier;
@@ -54,7 +53,7 @@ async fn damage_is_found_and_repaired_under_load() {
     // In a healthy cluster, each node leads a shard. The scrubber finds the flip, unless a read or a compaction does.
     let mut flipped = BTreeSet::new();
     let node = &*cluster.node(3);
-    until("the corruption to be found", RECOVERY_TIMEOUT, || {
+    until("the corruption to be found", || {
         // Open the tables first, so that those of the repaired store are never flipped.
         let tables = open_tables(node);
         let is_found = node.log().matches(DAMAGED).count() == 2;
@@ -100,7 +99,7 @@ async fn damage_is_found_and_repaired_under_load() {
             .running_nodes()
             .all(|node| !node.log().contains("no majority agrees"))
     );
-    let members = until("the status", RECOVERY_TIMEOUT, || cluster.status()).await.members;
+    let members = until("the status", || cluster.status()).await.members;
     assert_eq!(members.len(), 3, "a node got a new id");
 }
 
@@ -118,7 +117,7 @@ async fn repair_is_reported_and_survives_a_kill() {
     cluster.wait_healthy().await;
     let histories = write(&cluster).await;
     let id = cluster.id_of(3).await;
-    until("a check that writes no log entry", RECOVERY_TIMEOUT, || async {
+    until("a check that writes no log entry", || async {
         let before = last_indexes(&cluster).await?;
         ensure!(cluster.cli(1, &["verify"]).status.success() && last_indexes(&cluster).await? == before);
         Ok(())
@@ -126,10 +125,7 @@ async fn repair_is_reported_and_survives_a_kill() {
     .await;
 
     cluster.node(3).stop().await;
-    let (code, groups) = until("a check without node 3", RECOVERY_TIMEOUT, || async {
-        check(&cluster, &[])
-    })
-    .await;
+    let (code, groups) = until("a check without node 3", || async { check(&cluster, &[]) }).await;
     assert!(
         code == 2 && groups.iter().all(|group| group["result"] == "incomplete"),
         "{groups:?}"
@@ -145,7 +141,7 @@ async fn repair_is_reported_and_survives_a_kill() {
             .and_then(|()| fs::write(dir, ""))
             .expect("writable");
     }
-    until("the check to find the difference", RECOVERY_TIMEOUT, || async {
+    until("the check to find the difference", || async {
         // The difference is reported only once, and the repair's elections could fail the check of a later shard.
         let (code, groups) = check(&cluster, &["--group", &first_shard])?;
         let found = |group: &Value| group["result"] == "repairing" && group["diverged"] == json!([id]);
@@ -225,7 +221,7 @@ async fn nothing_is_repaired_without_a_majority_or_another_replica() {
         );
     });
     cluster.node(2).start().expect("spawn the server");
-    until_costly("a dispute", RECOVERY_TIMEOUT, || async {
+    until_costly("a dispute", || async {
         let (code, groups) = check(&cluster, &[])?;
         ensure!(code == 2 && groups[0]["result"] == "disputed", "{groups:?}");
         Ok(())
@@ -270,7 +266,7 @@ pub fn flip_manifest(node: &Node) -> (Vec<PathBuf>, PathBuf) {
 
 /// Asserts that a node exits with an error that names the corrupt file and gives the `reason`.
 async fn assert_gives_up(node: &mut Node, file: &Path, reason: &str) {
-    assert!(!node.wait_for_exit(RECOVERY_TIMEOUT).await.success());
+    assert!(!node.wait_for_exit().await.success());
     let log = node.log();
     assert!(
         log.lines()
@@ -299,7 +295,7 @@ async fn keep_starting(api: Api, stop: Arc<AtomicBool>) -> Vec<String> {
 /// Waits until a node has completed `count` repairs in all, and the cluster is healthy.
 pub async fn wait_repaired(cluster: &mut Cluster, number: usize, count: usize) {
     let node = &*cluster.node(number);
-    until("the repair", RECOVERY_TIMEOUT, || async {
+    until("the repair", || async {
         let repairs = node.log().matches(REPAIRED).count();
         if repairs == count { Ok(()) } else { Err(repairs) }
     })
@@ -310,7 +306,7 @@ pub async fn wait_repaired(cluster: &mut Cluster, number: usize, count: usize) {
 /// Waits until the probe, the metrics and the CLI all say that node 3 is repairing itself and lacks a source.
 async fn wait_reported_as_waiting(cluster: &Cluster, metrics_port: u16) {
     const WAITING: &str = "repairing its state store: waiting for a sound replica of shard";
-    until("reports of the repair", RECOVERY_TIMEOUT, || async {
+    until("reports of the repair", || async {
         let readiness = scrape::get(metrics_port, "/readyz").await;
         ensure!(
             readiness
@@ -335,7 +331,7 @@ async fn wait_reported_as_waiting(cluster: &Cluster, metrics_port: u16) {
 
 /// Waits until the output of `cluster health` on node 1 contains `text`.
 async fn wait_health_mentions(cluster: &Cluster, text: &str) {
-    until_costly(text, RECOVERY_TIMEOUT, || async {
+    until_costly(text, || async {
         let health = stdout(&cluster.cli(1, &["health"]));
         if health.contains(text) { Ok(()) } else { Err(health) }
     })

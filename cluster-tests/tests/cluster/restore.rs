@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::backup::Backups;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{Location, StartMode, server_binary};
-use bristlecone_cluster_tests::{Cluster, Node, backup, until};
+use bristlecone_cluster_tests::wait::until;
+use bristlecone_cluster_tests::{Cluster, Node, backup};
 use bristlecone_storage::state::{Direction, Limit, Read, RocksOptions, RocksStore, keys};
 use bristlecone_tier::tier;
 
@@ -77,7 +77,7 @@ async fn one_node_is_restored_to_three_that_must_agree_on_the_point() {
     );
 
     // Node 1 restored all shards, and has deleted the one that it did not get.
-    let status = until("the status", RECOVERY_TIMEOUT, || cluster.status()).await;
+    let status = until("the status", || cluster.status()).await;
     let id = cluster.id_in_status(&status, 1);
     let foreign = status
         .shards
@@ -103,7 +103,7 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     source.wait_healthy().await;
     let uri = backup_uri(&mut source);
     start_workflows(&Api::new(&source.addresses())).await;
-    until("an API key", RECOVERY_TIMEOUT, || async {
+    until("an API key", || async {
         let output = source.command(1, "auth", &["key", "create", "kept", "--role", "read", "--cluster"]);
         // An attempt that times out may still take effect.
         let is_listed = || stdout(&source.command(1, "auth", &["key", "list"])).contains("kept");
@@ -172,13 +172,7 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
     assert_start_fails(node, "holds a restored backup").await;
     node.set_start_mode(StartMode::Join { seeds });
     assert_start_fails(node, "was not created from that").await;
-    assert_eq!(
-        until("the status", RECOVERY_TIMEOUT, || source.status())
-            .await
-            .members
-            .len(),
-        1
-    );
+    assert_eq!(until("the status", || source.status()).await.members.len(), 1);
     node.set_start_mode(StartMode::Bootstrap);
     // This interrupts the first start after it has created the Raft groups.
     fs::create_dir(data_dir.join("identity.new")).expect("writable");
@@ -190,7 +184,7 @@ async fn a_doubtful_restore_is_refused_and_can_be_repeated() {
         Api::new(&cluster.addresses()).count("").await.expect("counted"),
         WORKFLOWS
     );
-    until("the API key, and no backup settings", RECOVERY_TIMEOUT, || async {
+    until("the API key, and no backup settings", || async {
         ensure!(stdout(&cluster.command(1, "auth", &["key", "list"])).contains("kept"));
         let status = backup::status(&cluster)?;
         ensure!(!status.to_string().contains(&uri), "{status}");
@@ -240,7 +234,7 @@ fn join_restored(cluster: &mut Cluster, arguments: &[&str]) -> usize {
 /// Waits until a node that is in no cluster tells clients `reason`.
 async fn wait_for_reason(cluster: &Cluster, number: usize, reason: &str) {
     let api = Api::once(&cluster.address(number));
-    until(reason, RECOVERY_TIMEOUT, || async {
+    until(reason, || async {
         let status = api.count("").await.expect_err("no cluster may form");
         ensure!(status.message().contains(reason), "{status}");
         Ok(())
@@ -250,12 +244,7 @@ async fn wait_for_reason(cluster: &Cluster, number: usize, reason: &str) {
 
 async fn assert_start_fails(node: &mut Node, message: &str) {
     node.start().expect("start the node");
-    assert_eq!(
-        node.wait_for_exit(RECOVERY_TIMEOUT).await.code(),
-        Some(1),
-        "{}",
-        node.log()
-    );
+    assert_eq!(node.wait_for_exit().await.code(), Some(1), "{}", node.log());
     assert!(node.log().contains(message), "{}", node.log());
 }
 

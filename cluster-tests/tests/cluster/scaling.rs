@@ -4,11 +4,11 @@ use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, leader_of};
+use bristlecone_cluster_tests::cluster::leader_of;
 use bristlecone_cluster_tests::mode::is_full;
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{TIMEOUT, sleep_for, until, until_limit};
 use bristlecone_tier::tier;
 
 use super::pages::Page;
@@ -78,7 +78,7 @@ async fn a_cluster_over_three_regions_grows_as_documented() {
 
     let [dry_run, rebalance, list] = PAGES.section("Follow the progress");
     wait_for(&cluster, dry_run, "split off the slots from").await;
-    until("a frozen cluster to stay unbalanced", RECOVERY_TIMEOUT, || async {
+    until("a frozen cluster to stay unbalanced", || async {
         let output = run(&cluster, rebalance);
         assert!(!output.status.success(), "{output:?}");
         if output.status.code() == Some(2) && stdout(&output).contains("--unfreeze") {
@@ -175,7 +175,7 @@ async fn lose_the_quorum_and_restart(cluster: &mut Cluster, dry_run: &str) {
 
 /// Waits until every shard has a leader, and the nodes `west` lead all of them, or else only some.
 async fn wait_for_leaders(cluster: &Cluster, west: [u64; 2], is_preferred: bool) {
-    until("the leaders to follow the preference", 3 * RECOVERY_TIMEOUT, || async {
+    until_limit("the leaders to follow the preference", 2 * TIMEOUT, || async {
         let status = cluster.status().await?;
         let mut leaders = Vec::new();
         for shard in &status.shards {

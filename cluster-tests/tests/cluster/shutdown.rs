@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, leader_of};
+use bristlecone_cluster_tests::cluster::leader_of;
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::node::{Location, StartMode, free_port};
 use bristlecone_cluster_tests::scrape::get;
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, Node, until, within};
+use bristlecone_cluster_tests::wait::{sleep_for, until, within};
+use bristlecone_cluster_tests::{Cluster, Node};
 use bristlecone_proto::Message;
 use bristlecone_proto::grpc::{RawCodec, WorkflowServiceClient};
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, RetryPolicy};
@@ -62,7 +62,7 @@ async fn start_with_probes(name: &str, count: usize, flags: &[&str]) -> (Cluster
 /// Asserts that a node exits with 0, and has logged no warning or error since its stop was requested. The only
 /// exception is the warning about a stall, which a busy machine can cause at any time.
 async fn assert_clean_exit(node: &mut Node) {
-    let status = node.wait_for_exit(TIMEOUT).await;
+    let status = node.wait_for_exit().await;
     let log = node.log();
     assert!(status.success(), "{status}: {log}");
     let (_, stop) = log.rsplit_once("stop requested").expect("the stop is logged");
@@ -167,12 +167,12 @@ impl Backlog {
                 }
             });
         }
-        drop(within("the first tasks", TIMEOUT, reached.acquire()).await);
+        drop(within("the first tasks", reached.acquire()).await);
     }
 
     /// Waits until every activity was received exactly once, then ends the polls.
     async fn finish(&mut self, cluster: &Cluster) {
-        until("every activity at a worker", TIMEOUT, || async {
+        until("every activity at a worker", || async {
             let received = self.received.lock().len();
             ensure!(
                 received == self.started,
@@ -189,7 +189,7 @@ impl Backlog {
         self.pollers.shutdown().await;
         // Wait for the polls to end. Otherwise a task could be dispatched to a cancelled poll and be lost, and the test
         // would wrongly attribute that loss to the next shutdown.
-        until("all polls to end", TIMEOUT, || async {
+        until("all polls to end", || async {
             let status = cluster.status().await?;
             ensure!(
                 status
@@ -256,7 +256,7 @@ async fn stops_never_strand_an_activity() {
                 .node(number)
                 .signal(if simultaneous { Signal::INT } else { Signal::TERM });
             if !simultaneous {
-                assert!(cluster.node(number).wait_for_exit(TIMEOUT).await.success());
+                assert!(cluster.node(number).wait_for_exit().await.success());
             }
         }
         if simultaneous {
@@ -281,7 +281,7 @@ async fn stops_never_strand_an_activity() {
     ] {
         backlog.begin(&[victim]).await;
         assert_success(&tokio::task::block_in_place(|| cluster.cli(through, command)));
-        assert!(cluster.node(victim).wait_for_exit(TIMEOUT).await.success());
+        assert!(cluster.node(victim).wait_for_exit().await.success());
         backlog.finish(&cluster).await;
         cluster.forget(victim);
         cluster.wait_healthy().await;
@@ -357,7 +357,7 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
         update_ref: Some(update_ref),
         ..Default::default()
     };
-    until("the update's admission", TIMEOUT, || {
+    until("the update's admission", || {
         api.call(admitted.clone(), |mut client, request| async move {
             client.poll_workflow_execution_update(request).await
         })
@@ -380,7 +380,7 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     // Supervisors may send the signal again.
     cluster.node(1).signal(Signal::TERM);
 
-    until("a closed port", TIMEOUT, || async {
+    until("a closed port", || async {
         TcpStream::connect(&address)
             .await
             .err()
@@ -440,7 +440,7 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     let id = cluster.id_of(3).await;
     assert!(cluster.node(3).stop().await.success());
     // The planned stop is one warning, but the next node must not be stopped yet.
-    until("the stop to be reported", RECOVERY_TIMEOUT, || async {
+    until("the stop to be reported", || async {
         let problems = cluster.status_of(1).await?.problems;
         let unhealthy = problems.iter().filter(|problem| problem.makes_unhealthy);
         let found: Vec<_> = unhealthy
@@ -461,7 +461,7 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
 
     cluster.node(3).start().expect("spawn the server");
     // Neither readiness nor cluster health may be reported early.
-    until("readiness or health", RECOVERY_TIMEOUT, || async {
+    until("readiness or health", || async {
         let is_ready = get(ports[2], "/readyz").await.is_ok();
         if is_ready || cluster.cli(1, &["health"]).status.success() {
             Ok(())
@@ -470,7 +470,7 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
         }
     })
     .await;
-    let status = until("the node's status", TIMEOUT, || cluster.status_of(3)).await;
+    let status = until("the node's status", || cluster.status_of(3)).await;
     for group in &status.nodes[&id].groups {
         assert!(
             group.applied_index >= applied(group.group_id),
@@ -482,7 +482,7 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     // Without a quorum, the node reports why it is not ready and still stops cleanly.
     cluster.node(1).kill();
     cluster.node(2).kill();
-    until("the reason for not being ready", TIMEOUT, || async {
+    until("the reason for not being ready", || async {
         let answer = format!("{:?}", get(ports[2], "/readyz").await);
         if answer.contains("quorum lost") {
             Ok(())
@@ -528,14 +528,14 @@ async fn signals_neither_kill_nor_suspend_a_node() {
     // Signal two nodes during startup: one cannot reach its seed, and the other has not been given one.
     for number in [joining, unjoined] {
         let address = cluster.address(number);
-        until("an open port", TIMEOUT, || TcpStream::connect(&address)).await;
+        until("an open port", || TcpStream::connect(&address)).await;
         for signal in HARMLESS {
             cluster.node(number).signal(signal);
         }
         cluster
             .node(number)
             .signal(if number == joining { Signal::TERM } else { Signal::QUIT });
-        assert!(cluster.node(number).wait_for_exit(TIMEOUT).await.success());
+        assert!(cluster.node(number).wait_for_exit().await.success());
         cluster.forget(number);
     }
 
@@ -557,7 +557,7 @@ async fn signals_neither_kill_nor_suspend_a_node() {
     // The stop would take an hour. Ctrl-C forces an immediate exit.
     cluster.node(1).signal(Signal::QUIT);
     cluster.node(1).wait_for_log("delay=3600s").await;
-    until("a stopping node", TIMEOUT, || async {
+    until("a stopping node", || async {
         let health = stdout(&cluster.cli(1, &["health"]));
         if health.contains("node 1 (n1) is stopping") {
             Ok(())
@@ -567,5 +567,5 @@ async fn signals_neither_kill_nor_suspend_a_node() {
     })
     .await;
     cluster.node(1).signal(Signal::INT);
-    assert_eq!(cluster.node(1).wait_for_exit(TIMEOUT).await.code(), Some(130));
+    assert_eq!(cluster.node(1).wait_for_exit().await.code(), Some(130));
 }

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::cluster::connect;
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceRequest, ListWorkflowExecutionsRequest};
@@ -101,7 +102,7 @@ async fn a_namespace_that_is_deleted_during_splits_leaves_no_runs() {
     let namespace_id = api.namespace_id().await.expect("described");
     start_runs(&api).await;
 
-    let deletion = until("the deletion", RECOVERY_TIMEOUT, || async {
+    let deletion = until("the deletion", || async {
         let request = DeleteNamespaceRequest {
             namespace: NAMESPACE.into(),
             ..Default::default()
@@ -119,7 +120,7 @@ async fn a_namespace_that_is_deleted_during_splits_leaves_no_runs() {
         split_every_shard(&cluster).await;
     };
     tokio::join!(deletion, splits);
-    until("the end of the namespace's record", RECOVERY_TIMEOUT, || async {
+    until("the end of the namespace's record", || async {
         let request = DescribeNamespaceRequest {
             id: namespace_id.clone(),
             ..Default::default()

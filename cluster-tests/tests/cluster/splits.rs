@@ -5,10 +5,10 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, leader_of, shard_of};
+use bristlecone_cluster_tests::cluster::{leader_of, shard_of};
 use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::mode::is_full;
-use bristlecone_cluster_tests::wait::until_costly;
+use bristlecone_cluster_tests::wait::{TIMEOUT, until_costly};
 use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_proto::record::Shard;
 use bristlecone_tier::tier;
@@ -28,7 +28,7 @@ async fn splits_under_load_fail_no_call_and_survive_a_kill() {
     let load = Load::start(QUEUE, &addresses, &[QUEUE; 3]);
     load.wait_for(3).await;
     // These clients never retry, and repeating a signal without a request id would record it twice.
-    let once = |address: &String| Api::once(address).with_timeouts(RECOVERY_TIMEOUT, Duration::ZERO);
+    let once = |address: &String| Api::once(address).with_timeouts(TIMEOUT, Duration::ZERO);
     let nodes: Vec<Api> = addresses.iter().map(once).collect();
     let ids = start_workflows(&cluster).await;
     let mut signals = vec![0; ids.len()];
@@ -144,7 +144,7 @@ async fn purge_parent(cluster: &Cluster, api: &Api) {
 
 /// Waits until all three nodes are ready, and have the rows of each of `shards`.
 async fn wait_for_replicas(cluster: &Cluster, shards: &[Shard]) {
-    until_costly("three replicas of every shard", RECOVERY_TIMEOUT, || async {
+    until_costly("three replicas of every shard", || async {
         let status = cluster.status().await?;
         let ready = status
             .nodes

@@ -12,7 +12,8 @@ use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::cluster::shard_of;
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::scrape::metric;
-use bristlecone_cluster_tests::{Cluster, until, wait, within};
+use bristlecone_cluster_tests::wait::{TIMEOUT, until, within, within_limit};
+use bristlecone_cluster_tests::{Cluster, wait};
 use bristlecone_proto::grpc::WorkflowServiceClient;
 use bristlecone_proto::temporal::api::command::v1::{Command, StartTimerCommandAttributes, command};
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
@@ -37,7 +38,6 @@ use tonic::{Code, Status};
 use super::isolation::{poll_activity, poll_workflow, queue, register, schedule_activity, start};
 use super::terms;
 
-const TIMEOUT: Duration = Duration::from_secs(120);
 const BYSTANDER: &str = "bystander";
 /// The cluster's limit on scheduled starts per second.
 const RATE: f64 = 2.0;
@@ -81,7 +81,7 @@ async fn queues_beyond_the_limit_are_served() {
         )
         .await;
     }
-    until("offers beyond the queue limit", TIMEOUT, || async {
+    until("offers beyond the queue limit", || async {
         metric(metrics_port, "task_queue_offers_not_held")
             .await
             .filter(|count| *count > 0.0)
@@ -180,7 +180,7 @@ async fn backfills_in_excluded_time(api: &Api) {
     create_schedule(api, "excluded", spec, backfills)
         .await
         .expect("created");
-    until("the only start that is not excluded", TIMEOUT, || {
+    until("the only start that is not excluded", || {
         api.describe("excluded-2021-01-01T00:00:00Z")
     })
     .await;
@@ -239,7 +239,7 @@ async fn scheduled_starts_are_rate_limited(api: &Api) {
             .await
             .expect("created");
     }
-    until("all starts", TIMEOUT, || async {
+    until("all starts", || async {
         let started = api.count("WorkflowId STARTS_WITH 'rate'").await?;
         let allowed = RATE * (begun.elapsed().as_secs_f64() + 1.0) + 1.0;
         assert!(
@@ -265,7 +265,7 @@ async fn unanswered_queries(cluster: &Cluster, api: &Api) {
         client.query_workflow(query("silent")).await.expect_err("it times out")
     });
     let polls = join_all(cluster.numbers().into_iter().map(|_| poll(api, "silent")));
-    let (errors, _) = within("the queries", TIMEOUT, async { tokio::join!(join_all(queries), polls) }).await;
+    let (errors, _) = within("the queries", async { tokio::join!(join_all(queries), polls) }).await;
     for error in errors {
         let expected = (
             Code::DeadlineExceeded,
@@ -280,7 +280,7 @@ async fn query_without_poller(api: &Api) {
     start_and_complete(api, "deserted", Vec::new()).await;
     let api = api.clone().with_timeouts(Duration::from_secs(125), Duration::ZERO);
     let asking = api.call(query("deserted"), |mut c, r| async move { c.query_workflow(r).await });
-    let error = within("the query", Duration::from_secs(100), asking)
+    let error = within_limit("the query", Duration::from_secs(100), asking)
         .await
         .expect_err("no worker polls");
     assert_eq!(error.code(), Code::FailedPrecondition, "{error:?}");
@@ -307,7 +307,7 @@ async fn start_and_complete(api: &Api, workflow_id: &str, commands: Vec<Command>
 }
 
 async fn poll(api: &Api, name: &str) -> PollWorkflowTaskQueueResponse {
-    until("a task", TIMEOUT, || async {
+    until("a task", || async {
         let request = PollWorkflowTaskQueueRequest {
             namespace: NAMESPACE.into(),
             task_queue: queue(name),

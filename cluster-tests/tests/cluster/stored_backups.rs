@@ -5,10 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_tier::tier;
 
 use super::{assert_error, assert_success, json, stderr, stdout};
@@ -114,7 +114,7 @@ async fn take_backups(cluster: &mut Cluster, backups: &Backups) {
             .await
             .expect("started");
         let arguments: Vec<&str> = ["run", "--to", &uri].into_iter().chain(extra).collect();
-        until("a backup", RECOVERY_TIMEOUT, || async {
+        until("a backup", || async {
             let output = cluster.command(1, "backup", &arguments);
             if output.status.success() { Ok(()) } else { Err(output) }
         })

@@ -13,14 +13,14 @@ const MODEL: &str = include_str!("../../model/takeover.pml");
 /// Ends a search that has outgrown this many MiB, which fails the test.
 const MEMORY_LIMIT: &str = "-DMEMLIM=4000";
 
-#[tier(long, background, slow, no_rotation, needs(spin))]
+#[tier(long, background, slow, needs(spin))]
 fn the_promises_hold_in_every_order_of_steps() {
     for options in ["", "WRITES=2 COMMANDS=2", "COLD", "OFFLINE"] {
         assert_eq!(counterexample(options, &["-O1"]), None, "with {options:?}");
     }
 }
 
-#[tier(long, background, slow, no_rotation, needs(spin))]
+#[tier(long, background, slow, needs(spin))]
 fn removing_any_rule_breaks_a_promise() {
     for options in [
         "NO_RUN_ENTRY ENTRIES=3 ONLY=OneRuns",

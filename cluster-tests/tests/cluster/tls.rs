@@ -9,11 +9,10 @@ use std::fs;
 use std::process::{Command, Output};
 
 use anyhow::{Context, ensure};
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::secure::{Certs, TlsClient, handshake};
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, Node, needs, until};
+use bristlecone_cluster_tests::wait::{until, until_costly};
+use bristlecone_cluster_tests::{Cluster, Node, needs};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use rustix::process::Signal;
 use rustls::pki_types::CertificateDer;
@@ -75,7 +74,7 @@ impl Server {
 
     /// Waits until the series `name`, which includes its labels, has an accepted value.
     async fn wait_for_metric(&self, name: &str, accept: impl Fn(f64) -> bool) {
-        until_costly(name, RECOVERY_TIMEOUT, || async {
+        until_costly(name, || async {
             let (_, text) = self.certs.anonymous().get(self.metrics_port, "/metrics").await?;
             let value = text
                 .lines()
@@ -90,7 +89,7 @@ impl Server {
 /// Waits until `address` presents the first certificate in `pem`, and `client` accepts it.
 async fn wait_until_served(client: &TlsClient, address: &str, pem: &str) {
     let expected = CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
-    until("the certificate to be served", RECOVERY_TIMEOUT, || async {
+    until("the certificate to be served", || async {
         let stream = handshake(&client.connector()?, address).await?;
         let chain = stream.get_ref().1.peer_certificates().context("no certificate")?;
         ensure!(chain[0] == expected, "another certificate is served");

@@ -11,11 +11,10 @@ use std::process::Command;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{free_port, server_binary};
 use bristlecone_cluster_tests::scrape::metric;
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, Node, until};
+use bristlecone_cluster_tests::wait::{until, until_costly};
+use bristlecone_cluster_tests::{Cluster, Node};
 use bristlecone_proto::{FEATURE_LEVEL_MAX as OLD, FEATURE_LEVEL_MIN, FEATURE_LEVEL_TEST as NEW, Message, record};
 use bristlecone_storage::state::keys::{EntityRow, Key, META_SLOT};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Read, RocksOptions, RocksStore, StateStore};
@@ -48,7 +47,7 @@ async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     for number in [1, 3] {
         wait_cli_error(&cluster, number, FINALIZE, &format!("(n3) {only_old}")).await;
     }
-    until_costly("a blocked upgrade", RECOVERY_TIMEOUT, || async {
+    until_costly("a blocked upgrade", || async {
         let output = cluster.cli(1, &["upgrade", "status"]);
         let is_blocked = output.status.code() == Some(2) && stdout(&output).contains("cannot be finalized yet");
         if is_blocked { Ok(()) } else { Err(output) }
@@ -170,7 +169,7 @@ async fn every_command_refuses_a_directory_below_the_baseline_and_leaves_it_unto
     ] {
         let output = command.output().expect("run the command");
         let text = stdout(&output) + &stderr(&output);
-        let is_explained = text.contains(&format!("is at feature level {level}")) && text.contains("first upgrade");
+        let is_explained = text.contains(&format!("is at feature level {level}")) && text.contains("no release");
         assert!(!output.status.success() && is_explained, "{command:?}: {text}");
         assert!(contents(&dir) == before, "{command:?} changed the data directory");
     }
@@ -241,7 +240,7 @@ async fn restart(cluster: &mut Cluster, number: usize, level: u32) {
     }
     node.install(level);
     node.start().expect("spawn the server");
-    until_costly("the restarted node", RECOVERY_TIMEOUT, || async {
+    until_costly("the restarted node", || async {
         let status = cluster.status_of(number).await?;
         let own = status
             .nodes
@@ -262,7 +261,7 @@ async fn assert_refused(node: &mut Node, message: &str) {
 async fn assert_start_fails(node: &mut Node, messages: &[&str]) {
     let earlier = node.log().len();
     node.start().expect("spawn the server");
-    let status = node.wait_for_exit(RECOVERY_TIMEOUT).await;
+    let status = node.wait_for_exit().await;
     let log = node.log().split_off(earlier);
     assert!(
         !status.success() && messages.iter().all(|message| log.contains(message)),
@@ -279,7 +278,7 @@ async fn start_workflows(cluster: &Cluster, prefix: &str) {
 
 /// Waits until `upgrade status` reports `state`, with the cluster and all data directories at `level`.
 async fn wait_status(cluster: &Cluster, state: &str, level: u32) {
-    until_costly(state, RECOVERY_TIMEOUT, || async {
+    until_costly(state, || async {
         let output = cluster.cli(1, &["upgrade", "status", "-o", "json"]);
         let status: Value = serde_json::from_slice(&output.stdout)?;
         let is_locked = |node: &Value| node["feature_level_locked"] == level && node["feature_level_max"] == NEW;
@@ -298,7 +297,7 @@ async fn wait_status(cluster: &Cluster, state: &str, level: u32) {
 
 /// Waits until every replica of every group has applied `level`.
 async fn wait_group_levels(cluster: &Cluster, level: u32) {
-    until_costly("the level of every replica", RECOVERY_TIMEOUT, || async {
+    until_costly("the level of every replica", || async {
         let status = cluster.status().await?;
         let mut replicas = status.nodes.values().flat_map(|reply| &reply.groups);
         ensure!(replicas.all(|group| group.feature_level == level), "{:?}", status.nodes);
@@ -316,7 +315,7 @@ async fn wait_gauges(port: u16) {
         ("node_feature_level_max", NEW),
     ];
     for (name, level) in gauges.into_iter().chain([(meta_group, NEW)]) {
-        until(name, RECOVERY_TIMEOUT, || async {
+        until(name, || async {
             let value = metric(port, name).await;
             if value == Some(level.into()) {
                 Ok(())

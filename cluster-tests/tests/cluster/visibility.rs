@@ -3,9 +3,9 @@
 use std::ops::ControlFlow;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::{Message, record};
 use bristlecone_storage::state::keys::{Attribute, Key, META_SLOT};
 use bristlecone_storage::state::{BatchBuilder, Direction, KeyRange, Read, RocksOptions, RocksStore, StateStore};
@@ -92,7 +92,7 @@ async fn new_indexes_are_built_in_the_background_and_used_only_when_complete() {
         assert_success(&cluster.command(1, "visibility", &["verify"]));
     };
     let wait_for_version = async |cluster: &Cluster, version: u32| {
-        until("the version of the indexes", RECOVERY_TIMEOUT, || async {
+        until("the version of the indexes", || async {
             let status = cluster.status().await?;
             ensure!(
                 status

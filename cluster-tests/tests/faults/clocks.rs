@@ -9,7 +9,7 @@ use bristlecone_tier::tier;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds};
+use super::{Harness, PROGRESS, rounds};
 
 const HOUR: i64 = 3_600;
 const SKEW_MESSAGE: &str = "clock skew: the wall clock";
@@ -62,7 +62,7 @@ async fn clock_skew() {
         skew.set(ahead);
         harness.wait_leads_nothing(victim).await;
         harness.times.add("time to give up leadership", begun.elapsed());
-        harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+        harness.probes.wait_until_responsive().await;
         harness.record_outage(&led);
         harness.load.wait_for(PROGRESS).await;
         let elected = harness.terms().await - terms;

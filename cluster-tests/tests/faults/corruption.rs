@@ -4,17 +4,14 @@
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::mode;
 use bristlecone_cluster_tests::preload::TornWrite;
-use bristlecone_cluster_tests::until;
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_tier::tier;
-use rand::RngExt;
 
 use super::{Harness, rounds};
 
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// The message that a node logs when it finds a partial batch at the end of its log.
 const DISCARDED: &str = "discarding a torn batch";
 const REPAIRED: &str = "the state store was repaired";
@@ -52,7 +49,7 @@ async fn torn_write_at_end_of_log() {
         let discarded = node.log().matches(DISCARDED).count();
         // Rotate so that each node sees each kind of torn write.
         faults[victim - 1].tear_next(TornWrite::PARTS[(round + round / 3) % 3]);
-        assert!(!node.wait_for_exit(TIMEOUT).await.success());
+        assert!(!node.wait_for_exit().await.success());
         node.start().expect("spawn the server");
         harness.recover().await;
         let now = harness.cluster.node(victim).log().matches(DISCARDED).count();
@@ -87,7 +84,7 @@ async fn bit_flip_in_log_or_table() {
         node.start().expect("spawn the server");
         let flip = format!("the flip of bit {at} in {}", file.display());
         if round % 2 == 0 {
-            assert!(!node.wait_for_exit(TIMEOUT).await.success(), "{flip} was not detected");
+            assert!(!node.wait_for_exit().await.success(), "{flip} was not detected");
             harness.replace(victim, id).await;
         } else {
             let node = &*node;
@@ -96,7 +93,7 @@ async fn bit_flip_in_log_or_table() {
                     .then_some(())
                     .ok_or("none")
             };
-            until(&format!("the repair of {flip}"), RECOVERY_TIMEOUT, is_repaired).await;
+            until(&format!("the repair of {flip}"), is_repaired).await;
             harness.recover().await;
         }
     }
@@ -107,7 +104,7 @@ async fn bit_flip_in_log_or_table() {
 
 /// Flips a random bit in the first `bytes` bytes of `file`, and returns its position.
 pub(super) fn flip_a_bit(file: &Path, bytes: u64) -> u64 {
-    let at = rand::rng().random_range(0..bytes * 8);
+    let at = mode::choose(0..bytes * 8);
     let open = OpenOptions::new()
         .read(true)
         .write(true)

@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::cluster::leader_of;
-use bristlecone_cluster_tests::until;
-use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_cluster_tests::wait::{sleep_for, until};
 use bristlecone_tier::tier;
 
-use super::{FAILOVER_TARGET, Harness, PROGRESS, SETTLE_TIMEOUT, rounds};
+use super::{FAILOVER_TARGET, Harness, PROGRESS, rounds};
 
 /// The maximum number of warnings that one node may log per kill.
 const WARNINGS_MAX: usize = 25;
@@ -32,7 +31,7 @@ async fn each_node_is_killed_in_turn() {
         let led = harness.wait_leads_shards(victim).await;
         harness.begin_outage();
         harness.cluster.node(victim).kill();
-        harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+        harness.probes.wait_until_responsive().await;
         harness.record_outage(&led);
         // The two remaining nodes make progress.
         harness.load.wait_for(1).await;
@@ -59,7 +58,7 @@ async fn all_nodes_are_killed() {
         harness.begin_outage();
         harness.cluster.kill_all();
         harness.cluster.start_all();
-        harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+        harness.probes.wait_until_responsive().await;
         harness.record_outage(&shards);
         harness.recover().await;
     }
@@ -84,7 +83,7 @@ async fn a_leader_hangs() {
         if length >= Duration::from_secs(5) {
             harness.record_outage(&led);
             harness.load.wait_for(PROGRESS).await;
-            until("new leaders", SETTLE_TIMEOUT, || async {
+            until("new leaders", || async {
                 let status = harness.cluster.status_of(victim % 3 + 1).await?;
                 let hung = harness.cluster.id_in_status(&status, victim);
                 for group in &led {

@@ -5,9 +5,9 @@ use std::fs::{self, File};
 use std::time::Duration;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, start_request};
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{TIMEOUT, sleep_for, until};
 use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
 use bristlecone_proto::temporal::api::workflowservice::v1::{RegisterNamespaceRequest, StartWorkflowExecutionRequest};
@@ -17,7 +17,7 @@ use rand::distr::{Alphanumeric, SampleString};
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds};
+use super::{Harness, PROGRESS, rounds};
 
 /// The target for how soon starts succeed again once space is freed.
 const RECOVERY_TARGET: Duration = Duration::from_secs(10);
@@ -45,7 +45,7 @@ async fn disks_fill_up() {
         for number in &full {
             harness.cluster.node(*number).disk().fill();
         }
-        until("shedding", SETTLE_TIMEOUT, || async {
+        until("shedding", || async {
             let health = harness.cluster.cli(victim, &["health"]);
             ensure!(health.status.code() == Some(2), "still healthy");
             let shedding = String::from_utf8_lossy(&health.stdout)
@@ -86,7 +86,7 @@ async fn disks_fill_up() {
             harness.cluster.node(*number).disk().free_space();
         }
         let begun = Instant::now();
-        until("a start", SETTLE_TIMEOUT, || api.start(&id, "W", "q", &(), &id)).await;
+        until("a start", || api.start(&id, "W", "q", &(), &id)).await;
         harness.times.add("time until starts succeed again", begun.elapsed());
         harness.recover().await;
     }
@@ -163,7 +163,7 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
         cluster.node(number).disk().fill();
     }
     for node in cluster.running_nodes() {
-        until("the ballast to shrink", SETTLE_TIMEOUT, || async {
+        until("the ballast to shrink", || async {
             // A flush that fails frees the space of its files.
             node.log()
                 .find("the ballast file")
@@ -182,8 +182,8 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
         }
     }
     cluster.start_all();
-    until("a read", SETTLE_TIMEOUT, || api.describe("flood-0")).await;
-    until("the deletion", SETTLE_TIMEOUT, || async {
+    until("a read", || api.describe("flood-0")).await;
+    until("the deletion", || async {
         let mut operator = OperatorServiceClient::connect(format!("http://{}", cluster.address(1))).await?;
         match operator
             .delete_namespace(DeleteNamespaceRequest {
@@ -202,7 +202,7 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
     }
     // These fit only if the deleted namespace's space was freed.
     for id in (0..30).map(|number| format!("after-{number}")) {
-        until("a start", SETTLE_TIMEOUT, || start_other(&id, 1_000_000)).await;
+        until("a start", || start_other(&id, 1_000_000)).await;
     }
     cluster.assert_no_node_exited();
 }
@@ -234,14 +234,14 @@ async fn a_compaction_that_meets_a_full_disk_does_not_stop_the_store() {
             .collect::<BTreeSet<_>>()
     };
     // A compaction may finish before the disk is full.
-    until("a compaction to fail", SETTLE_TIMEOUT, || async {
+    until("a compaction to fail", || async {
         write_and_flush(20_000)
             .and_then(|()| write_and_flush(20_000))
             .expect("flushed");
         let inputs = tables();
         let began = Instant::now();
         store.compact().expect("requested");
-        while tables() == inputs && began.elapsed() < SETTLE_TIMEOUT {}
+        while tables() == inputs && began.elapsed() < TIMEOUT / 4 {}
         node.disk().fill();
         sleep_for(Duration::from_secs(1)).await;
         let has_failed = tables().is_superset(&inputs);
@@ -274,11 +274,11 @@ async fn a_node_starts_on_a_disk_that_cannot_take_the_rows_of_its_log() {
     // With less memory, the rows fill more than one memtable.
     node.flags.push("--memory-limit=256MiB".into());
     node.start().expect("spawn the server");
-    until("a read", SETTLE_TIMEOUT, || api.describe("unflushed-23")).await;
+    until("a read", || api.describe("unflushed-23")).await;
     // A node that is short of space compacts its store after a second, which must not flush either.
     sleep_for(Duration::from_secs(3)).await;
     node.disk().free_space();
-    until("a start", SETTLE_TIMEOUT, || api.start("after", "W", "q", &(), "after")).await;
+    until("a start", || api.start("after", "W", "q", &(), "after")).await;
     assert_eq!(
         node.log().lines().find(|line| line.contains("restarting the node")),
         None

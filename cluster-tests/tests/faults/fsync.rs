@@ -1,18 +1,14 @@
 //! A node must exit after a failed fsync, because the contents of its disk are then unknown.
 
-use std::time::Duration;
-
 use bristlecone_cluster_tests::preload::SyncFault;
-use bristlecone_cluster_tests::until;
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_tier::tier;
 use tokio::time::Instant;
 
-use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds};
+use super::{Harness, PROGRESS, rounds};
 
 /// The file whose sync fails in each round: a log segment or a RocksDB table. The short form never reaches the table.
 const FILES: [&str; 4] = [".seg", ".seg", ".seg", ".sst"];
-/// The state store is flushed once a minute.
-const SYNCED_WITHIN: Duration = Duration::from_secs(180);
 
 #[tier(ci, needs(go_sdk, python_sdk))]
 async fn a_sync_fails_once() {
@@ -25,13 +21,13 @@ async fn a_sync_fails_once() {
         let node = harness.cluster.node(victim);
         let fault = &faults[victim - 1];
         fault.fail_next(file);
-        until("a sync", SYNCED_WITHIN, || async {
+        until("a sync", || async {
             if fault.is_pending() { Err(file) } else { Ok(()) }
         })
         .await;
         let failed = Instant::now();
         assert!(
-            !node.wait_for_exit(SETTLE_TIMEOUT).await.success(),
+            !node.wait_for_exit().await.success(),
             "the node exited with success after a failed sync"
         );
         harness.times.add("time to exit", failed.elapsed());
@@ -45,7 +41,7 @@ async fn a_sync_fails_once() {
             "the log line lacks the cause: {why}"
         );
         assert!(!log.contains(SyncFault::RETRIED), "a failed sync was retried");
-        harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+        harness.probes.wait_until_responsive().await;
         harness.record_outage(&led);
         harness.load.wait_for(PROGRESS).await;
         harness.cluster.node(victim).start().expect("spawn the server");

@@ -5,11 +5,10 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
 use bristlecone_cluster_tests::backup::{self, Backups};
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape::wait_for_problem;
-use bristlecone_cluster_tests::wait::{until_costly, within};
-use bristlecone_cluster_tests::{Cluster, archival, until};
+use bristlecone_cluster_tests::wait::{until, until_costly, within_limit};
+use bristlecone_cluster_tests::{Cluster, archival};
 use bristlecone_proto::temporal::api::taskqueue::v1::TaskQueue;
 use bristlecone_proto::temporal::api::workflowservice::v1::PollWorkflowTaskQueueRequest;
 use bristlecone_tier::tier;
@@ -17,7 +16,7 @@ use rand::distr::{Alphanumeric, SampleString};
 use serde_json::Value;
 use tonic::Code;
 
-use super::{Harness, PROGRESS, SETTLE_TIMEOUT};
+use super::{Harness, PROGRESS};
 
 const DISK_BYTES: u64 = 400 << 20;
 /// The target for how long applications wait after a fault has begun.
@@ -43,7 +42,7 @@ async fn a_broken_link_stops_nothing() {
     harness.cluster.network().cut_link(1, 2);
     let health = wait_for_finding(&harness.cluster, 3, "link-down").await;
     assert_eq!(health["survives"], "no failure");
-    harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+    harness.probes.wait_until_responsive().await;
     harness.record_outage(&shards);
     harness.load.wait_for(4 * PROGRESS).await;
     backup::wait_current(&harness.cluster).await;
@@ -54,7 +53,7 @@ async fn a_broken_link_stops_nothing() {
     wait_ready(&harness.cluster, &[1, 2, 3]).await;
 
     harness.cluster.network().heal_link(1, 2);
-    until_costly("the direct link", RECOVERY_TIMEOUT, || async {
+    until_costly("the direct link", || async {
         let health = harness.cluster.cli(3, &["health"]);
         if health.status.success() { Ok(()) } else { Err(health) }
     })
@@ -82,7 +81,7 @@ async fn an_isolated_node_sends_workers_and_commands_elsewhere() {
         client.poll_workflow_task_queue(poll).await
     });
     cluster.network().mute(1);
-    let response = within("the end of the poll", POLL_TIMEOUT / 2, poll)
+    let response = within_limit("the end of the poll", POLL_TIMEOUT / 2, poll)
         .await
         .expect("no error");
     assert!(response.task_token.is_empty());
@@ -162,7 +161,7 @@ async fn new_nodes_rescue_a_cluster_whose_disks_are_full() {
     for number in 1..=3 {
         cluster.node(number).disk().fill_but(15 << 20);
     }
-    let rejected = until("a rejection", SETTLE_TIMEOUT, || async {
+    let rejected = until("a rejection", || async {
         let started = Api::once(&cluster.address(1))
             .start("full", "W", "q", &(), "full")
             .await;
@@ -179,7 +178,7 @@ async fn new_nodes_rescue_a_cluster_whose_disks_are_full() {
         .filter_map(|word| word.parse().ok())
         .collect();
     assert!(numbers.is_sorted_by(|free, needed| free < needed), "{rejected:?}");
-    until("the dry run", SETTLE_TIMEOUT, || async {
+    until("the dry run", || async {
         let obstacle = cluster.dry_run().await?.obstacle;
         ensure!(obstacle.contains("is nearly full"), "{obstacle}");
         Ok(())
@@ -190,7 +189,7 @@ async fn new_nodes_rescue_a_cluster_whose_disks_are_full() {
         cluster.add();
     }
     for id in (0..24).map(|number| format!("after-{number}")) {
-        until("a start", 2 * RECOVERY_TIMEOUT, || api.start(&id, "W", "q", &(), &id)).await;
+        until("a start", || api.start(&id, "W", "q", &(), &id)).await;
     }
     assert_eq!(api.count("WorkflowId STARTS_WITH 'before'").await.expect("counted"), 60);
     cluster.assert_no_node_exited();
@@ -209,10 +208,7 @@ async fn mount_and_start(mut cluster: Cluster) -> Cluster {
     }
     cluster.start_all();
     cluster.wait_healthy().await;
-    until_costly("the end of all moves", RECOVERY_TIMEOUT, || {
-        cluster.check_no_step_left()
-    })
-    .await;
+    until_costly("the end of all moves", || cluster.check_no_step_left()).await;
     cluster
 }
 
@@ -232,7 +228,7 @@ fn status(cluster: &Cluster, number: usize) -> anyhow::Result<Value> {
 
 /// Returns the first status that has a finding of `kind`.
 async fn wait_for_finding(cluster: &Cluster, number: usize, kind: &str) -> Value {
-    until_costly(kind, SETTLE_TIMEOUT, || async {
+    until_costly(kind, || async {
         let status = status(cluster, number)?;
         let findings = status
             .get("findings")
@@ -250,7 +246,7 @@ async fn wait_for_finding(cluster: &Cluster, number: usize, kind: &str) -> Value
 }
 
 async fn wait_survives_a_node(cluster: &Cluster) {
-    until_costly("redundancy", RECOVERY_TIMEOUT, || async {
+    until_costly("redundancy", || async {
         let status = status(cluster, 1)?;
         ensure!(
             status
@@ -266,7 +262,7 @@ async fn wait_survives_a_node(cluster: &Cluster) {
 
 /// Waits until `count` nodes report no more than `bytes` of free space.
 async fn wait_for_free_space(cluster: &Cluster, count: usize, bytes: u64) {
-    until_costly("the nodes to measure their disks", SETTLE_TIMEOUT, || async {
+    until_costly("the nodes to measure their disks", || async {
         let reports = cluster
             .status()
             .await?
@@ -280,7 +276,7 @@ async fn wait_for_free_space(cluster: &Cluster, count: usize, bytes: u64) {
 }
 
 async fn wait_relieved(cluster: &Cluster, id: u64) {
-    until_costly("the replicas to move", RECOVERY_TIMEOUT, || async {
+    until_costly("the replicas to move", || async {
         let shards = cluster.status_of(1).await?.shards;
         ensure!(shards.iter().all(|shard| !shard.replicas.contains(&id)), "{shards:?}");
         Ok(())
@@ -289,7 +285,7 @@ async fn wait_relieved(cluster: &Cluster, id: u64) {
 }
 
 async fn wait_ready(cluster: &Cluster, numbers: &[usize]) {
-    until_costly("readiness", SETTLE_TIMEOUT, || async {
+    until_costly("readiness", || async {
         let status = cluster.status_of(1).await?;
         for number in numbers {
             let node = status

@@ -30,13 +30,12 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, leader_of};
+use bristlecone_cluster_tests::cluster::leader_of;
 use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::mode::{is_full, setting};
 use bristlecone_cluster_tests::node::{Node, server_binary};
 use bristlecone_cluster_tests::probe::Probes;
-use bristlecone_cluster_tests::until;
-use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_cluster_tests::wait::{sleep_for, until};
 use bristlecone_cluster_tests::worker::Worker;
 use bristlecone_proto::admin::ClusterStatusResponse;
 use futures::future::join_all;
@@ -51,8 +50,6 @@ const UNAVAILABLE: &str = "unavailable";
 const FAILOVER_TARGET: Duration = Duration::from_secs(2);
 /// Workflows that must complete before a fault, and again after it.
 const PROGRESS: u32 = 6;
-/// How long the shards may take to respond steadily again after any fault. Far longer than expected.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A cluster under load, and the measurements taken from it.
 struct Harness {
@@ -104,7 +101,7 @@ impl Harness {
         }
         started.push(Worker::python(workers.last().expect("the list is not empty"), PYTHON_QUEUE).await);
         let load = Load::start(name, clients, &[QUEUE, QUEUE, QUEUE, PYTHON_QUEUE]);
-        let status = until("the status", SETTLE_TIMEOUT, || cluster.status()).await;
+        let status = until("the status", || cluster.status()).await;
         let probes = Probes::start(name, clients, &status).await;
         load.wait_for(PROGRESS).await;
         Self {
@@ -127,7 +124,7 @@ impl Harness {
     /// Waits until the cluster is healthy and the load makes progress.
     async fn recover(&mut self) {
         self.cluster.wait_healthy().await;
-        self.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+        self.probes.wait_until_responsive().await;
         self.load.wait_for(PROGRESS).await;
     }
 
@@ -196,7 +193,7 @@ impl Harness {
 
     /// Returns the cluster status, retrying until a node responds.
     async fn status(&self) -> ClusterStatusResponse {
-        until("the status", SETTLE_TIMEOUT, || self.cluster.status()).await
+        until("the status", || self.cluster.status()).await
     }
 
     /// Returns the group ids of all shards.
@@ -276,7 +273,7 @@ impl Harness {
     /// Waits until a node leads at least one shard, and returns its shards. On a busy machine, a node can lose its
     /// shards for a while even after the cluster was healthy.
     async fn wait_leads_shards(&self, number: usize) -> Vec<u64> {
-        until("a shard led by the node", RECOVERY_TIMEOUT, || async {
+        until("a shard led by the node", || async {
             Some(self.led_by(number).await)
                 .filter(|led| !led.is_empty())
                 .ok_or(number)
@@ -286,7 +283,7 @@ impl Harness {
 
     /// Waits until a node leads no shard.
     async fn wait_leads_nothing(&self, number: usize) {
-        until("leadership to move away", SETTLE_TIMEOUT, || async {
+        until("leadership to move away", || async {
             let led = self.led_by(number).await;
             if led.is_empty() { Ok(()) } else { Err(led) }
         })

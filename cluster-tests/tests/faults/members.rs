@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_tier::tier;
 use tokio::time::Instant;
 
-use super::{Harness, SETTLE_TIMEOUT, rounds};
+use super::{Harness, rounds};
 
 #[tier(ci, needs(go_sdk, python_sdk))]
 async fn a_node_is_replaced_with_an_empty_disk() {
@@ -20,7 +21,7 @@ async fn a_node_is_replaced_with_an_empty_disk() {
         let led = harness.led_by(victim).await;
         harness.begin_outage();
         harness.cluster.node(victim).kill();
-        harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+        harness.probes.wait_until_responsive().await;
         harness.record_outage(&led);
         harness.load.wait_for(1).await;
         let begun = Instant::now();
@@ -92,7 +93,7 @@ impl Clients {
 
     async fn wait_for_more(&self) {
         let goal = self.answered.load(Ordering::Relaxed) + 200;
-        until("more responses", SETTLE_TIMEOUT, || async {
+        until("more responses", || async {
             let answered = self.answered.load(Ordering::Relaxed);
             if answered >= goal { Ok(()) } else { Err(answered) }
         })

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, leader_of};
-use bristlecone_cluster_tests::until;
+use bristlecone_cluster_tests::cluster::{META_GROUP, leader_of};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::record::member::State;
 use bristlecone_tier::tier;
 use tokio::time::Instant;
 
-use super::{BASELINE, Harness, SETTLE_TIMEOUT, percentile, rounds};
+use super::{BASELINE, Harness, percentile, rounds};
 
 /// In each round, two nodes join. Then one of them and one of the older nodes leave, so the round also replaces a node.
 ///
@@ -54,7 +54,7 @@ async fn leaders_crash_while_shards_move() {
         let id = harness.cluster.id_of(temporary).await;
         // The node keeps leaving after the command that requested it is killed.
         let mut command = harness.cluster.spawn_cli(1, &["leave", &id.to_string(), "--force"]);
-        until("a leaving node", SETTLE_TIMEOUT, || async {
+        until("a leaving node", || async {
             let mut members = harness.status().await.members.into_iter();
             members
                 .find(|member| member.state() == State::Leaving)
@@ -68,7 +68,7 @@ async fn leaders_crash_while_shards_move() {
         kill_during_move(&mut harness, round % 2 == 1).await;
         leave(&mut harness, temporary, id).await;
     }
-    until("the removal of former replicas", RECOVERY_TIMEOUT, || async {
+    until("the removal of former replicas", || async {
         let status = harness.status().await;
         if replicas_follow_map(&status) {
             Ok(())
@@ -91,13 +91,10 @@ async fn kill_during_move(harness: &mut Harness, of_metadata: bool) {
     let led = harness.led_by(victim).await;
     harness.begin_outage();
     harness.cluster.node(victim).kill();
-    harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+    harness.probes.wait_until_responsive().await;
     harness.record_outage(&led);
     harness.cluster.node(victim).start().expect("spawn the server");
-    until("the node to restart", SETTLE_TIMEOUT, || {
-        harness.cluster.status_of(victim)
-    })
-    .await;
+    until("the node to restart", || harness.cluster.status_of(victim)).await;
 }
 
 async fn leave(harness: &mut Harness, number: usize, id: u64) {
@@ -112,7 +109,7 @@ async fn leave(harness: &mut Harness, number: usize, id: u64) {
 }
 
 async fn wait_for_move(harness: &Harness) -> u64 {
-    until("a moving shard", SETTLE_TIMEOUT, || async {
+    until("a moving shard", || async {
         moving(&harness.status().await).ok_or("none yet")
     })
     .await
@@ -120,7 +117,7 @@ async fn wait_for_move(harness: &Harness) -> u64 {
 
 /// Waits until every node has a replica and no shard has yet to split or move.
 async fn wait_settled(harness: &mut Harness) {
-    until("shard moves to finish", RECOVERY_TIMEOUT, || async {
+    until("shard moves to finish", || async {
         let status = harness.status().await;
         let homes: BTreeSet<&u64> = status.shards.iter().flat_map(|shard| &shard.replicas).collect();
         let is_settled = moving(&status).is_none() && homes.len() == harness.cluster.numbers().len();

@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::cluster::shard_of;
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{until, within};
+use bristlecone_cluster_tests::mode;
+use bristlecone_cluster_tests::wait::{sleep_for, until, within};
 use bristlecone_tier::tier;
-use rand::RngExt;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::{BASELINE, FAILOVER_TARGET, Harness, PROGRESS, SETTLE_TIMEOUT, rounds};
+use super::{BASELINE, FAILOVER_TARGET, Harness, PROGRESS, rounds};
 
 /// How quickly a node in the minority must reject a call.
 const REJECTED_WITHIN: Duration = Duration::from_secs(5);
@@ -54,7 +53,7 @@ async fn leader_is_partitioned() {
 
         harness.begin_outage();
         harness.cluster.network().cut(victim);
-        harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+        harness.probes.wait_until_responsive().await;
         harness.record_outage(&led);
         harness.load.wait_for(PROGRESS).await;
         api.signal(&id, "s", &1, "after-the-cut")
@@ -80,16 +79,13 @@ async fn leader_is_partitioned() {
         }
         harness.cluster.network().heal(victim);
         let healed = Instant::now();
-        until("a response from the former minority", SETTLE_TIMEOUT, || {
-            minority.describe(&id)
-        })
-        .await;
+        until("a response from the former minority", || minority.describe(&id)).await;
         harness.times.add("time to respond after healing", healed.elapsed());
         harness.recover().await;
 
         // Every node has the signal that the majority accepted, and only that one.
         for address in harness.cluster.addresses() {
-            let events = within("a history", SETTLE_TIMEOUT, Api::new(&[address]).history(&id, ""))
+            let events = within("a history", Api::new(&[address]).history(&id, ""))
                 .await
                 .expect("the path exists");
             let signals = events
@@ -113,7 +109,7 @@ async fn leader_cannot_send() {
         let before = harness.terms_by_group().await;
         harness.begin_outage();
         harness.cluster.network().mute(victim);
-        harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+        harness.probes.wait_until_responsive().await;
         harness.record_outage(&led);
         let elected = harness.terms_by_group().await;
         // While the fault lasts, a node that receives but cannot send must not disrupt the others.
@@ -169,10 +165,7 @@ async fn flapping_partition() {
     harness.begin_outage();
     for round in 0..rounds {
         let victim = 3 - round % 3;
-        let (apart, together) = {
-            let mut rng = rand::rng();
-            (rng.random_range(FLAP_MS), rng.random_range(FLAP_MS))
-        };
+        let (apart, together) = (mode::choose(FLAP_MS), mode::choose(FLAP_MS));
         harness.cluster.network().cut(victim);
         sleep_for(Duration::from_millis(apart)).await;
         harness.cluster.network().heal(victim);

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, interval};
 use tonic::{Code, Status};
 
-use super::{Harness, SETTLE_TIMEOUT, percentile, rounds, three_nodes};
+use super::{Harness, percentile, rounds, three_nodes};
 
 /// The number of concurrent starts used to measure peak throughput.
 const CONCURRENCY: usize = 96;
@@ -162,7 +162,7 @@ async fn tenfold_overload() {
     let (unsent, done) = open_loop(&apis, &storm, peak_rate * OVERLOAD_FACTOR, WINDOW * rounds as u32).await;
     let memory_after = harness.memory();
     let begun = Instant::now();
-    harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+    harness.probes.wait_until_responsive().await;
     let back = begun.elapsed();
     let shards = harness.shards().await;
     harness.record_outage(&shards);

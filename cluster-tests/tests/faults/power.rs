@@ -3,7 +3,7 @@
 use bristlecone_cluster_tests::flood::Flood;
 use bristlecone_tier::tier;
 
-use super::{Harness, SETTLE_TIMEOUT, rounds};
+use super::{Harness, rounds};
 
 /// The minimum number of signals acknowledged between two power failures.
 const FLOOD: usize = 20_000;
@@ -18,7 +18,7 @@ async fn power_failure_on_all_nodes() {
         let shards = harness.shards().await;
         harness.begin_outage();
         harness.cluster.power_cycle(&[1, 2, 3]);
-        harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+        harness.probes.wait_until_responsive().await;
         harness.record_outage(&shards);
         harness.recover().await;
     }
@@ -41,7 +41,7 @@ async fn leader_loses_power_and_restarts_immediately() {
         let before = harness.terms_by_group().await;
         harness.begin_outage();
         harness.cluster.power_cycle(&[victim]);
-        harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+        harness.probes.wait_until_responsive().await;
         harness.record_outage(&led);
         let after = harness.terms_by_group().await;
         assert!(

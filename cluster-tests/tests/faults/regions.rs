@@ -13,7 +13,7 @@ use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_tier::tier;
 use tokio::time::Instant;
 
-use super::{FAILOVER_TARGET, Harness, PROGRESS, SETTLE_TIMEOUT};
+use super::{FAILOVER_TARGET, Harness, PROGRESS};
 
 /// The delay of each direction.
 const DELAY_MS: RangeInclusive<u32> = 35..=45;
@@ -55,7 +55,7 @@ async fn distant_regions_are_stable_and_one_can_be_lost() {
     harness.begin_outage();
     // Unlike a killed process, a frozen one closes no connection, so its peers notice nothing but its silence.
     harness.cluster.node(LOST).pause();
-    harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+    harness.probes.wait_until_responsive().await;
     harness.record_outage(&led);
     harness.target_outage(FAILOVER_TARGET);
     harness.cluster.node(LOST).kill();

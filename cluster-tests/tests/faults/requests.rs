@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::flood::Flood;
 use bristlecone_cluster_tests::relay::Relay;
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{sleep_for, until};
 use bristlecone_tier::tier;
 
-use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds, three_nodes};
+use super::{Harness, PROGRESS, rounds, three_nodes};
 
 /// Signals per round. Each is delivered two or three times.
 const FLOOD: usize = 20_000;
@@ -62,7 +62,7 @@ async fn a_worker_hangs_beyond_its_timeouts() {
         sleep_for(PAUSE).await;
         harness.load.wait_for(PROGRESS).await;
         relay.release();
-        until("a late completion", SETTLE_TIMEOUT, || async {
+        until("a late completion", || async {
             if relay.rejected_completions() > rejected {
                 Ok(())
             } else {

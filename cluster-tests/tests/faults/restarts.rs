@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::mode::is_full;
-use bristlecone_cluster_tests::until;
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_tier::tier;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -21,9 +21,6 @@ const MEMORY_MIB_MAX: u64 = 2 << 10;
 const DUE: usize = 10_000;
 const LEAD: Duration = Duration::from_secs(6);
 const STARTERS: usize = 256;
-/// How long the restarted cluster may take to serve calls. The limit is generous, because the machine may be busy.
-const SERVES_WITHIN: Duration = Duration::from_secs(60);
-const FIRED_WITHIN: Duration = Duration::from_secs(120);
 const FIRED: &str = "ExecutionStatus = 'TimedOut'";
 
 /// Starts workflows that time out at `due`. If the machine is too slow to start a workflow in time, that workflow times
@@ -63,9 +60,9 @@ async fn a_restart_with_many_open_workflows() {
         sleep_until(due).await;
         let begun = Instant::now();
         harness.cluster.start_all();
-        until("a count across all shards", SERVES_WITHIN, || api.count(FIRED)).await;
+        until("a count across all shards", || api.count(FIRED)).await;
         harness.times.add("time until serving", begun.elapsed());
-        until("all overdue timers", FIRED_WITHIN, || async {
+        until("all overdue timers", || async {
             let fired = api.count(FIRED).await?;
             ensure!(fired >= all, "{fired} of {all} fired");
             Ok(())

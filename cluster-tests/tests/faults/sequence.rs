@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bristlecone_cluster_tests::limits::Limit;
+use bristlecone_cluster_tests::mode;
 use bristlecone_cluster_tests::wait::sleep_for;
 use bristlecone_tier::tier;
-use rand::RngExt;
 
-use super::{Harness, PROGRESS, SETTLE_TIMEOUT, rounds};
+use super::{Harness, PROGRESS, rounds};
 
 const CPU_PERCENT: u32 = 10;
 /// How much a node's memory may grow under this light load as its caches fill.
@@ -48,15 +48,9 @@ async fn random_fault_sequence() {
     let mut drawn = [0; FAULTS.len()];
     let first = harness.memory();
     for round in 0..rounds {
-        let (kind, victim, length) = {
-            let mut rng = rand::rng();
-            (
-                rng.random_range(0..FAULTS.len()),
-                rng.random_range(1..=3),
-                rng.random_range(300..=6_000),
-            )
-        };
-        let length = Duration::from_millis(length);
+        let kind = mode::choose(0..FAULTS.len());
+        let victim = mode::choose(1..=3);
+        let length = Duration::from_millis(mode::choose(300..=6_000));
         drawn[kind] += 1;
         println!("round {round}: {:?} of node {victim}, {length:?}", FAULTS[kind]);
         let id = harness.cluster.id_of(victim).await;
@@ -65,7 +59,7 @@ async fn random_fault_sequence() {
         match FAULTS[kind] {
             Fault::Kill => {
                 harness.cluster.node(victim).kill();
-                harness.probes.wait_until_responsive(SETTLE_TIMEOUT).await;
+                harness.probes.wait_until_responsive().await;
                 harness.cluster.node(victim).start().expect("spawn the server");
             }
             Fault::KillAll => {

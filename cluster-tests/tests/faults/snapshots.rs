@@ -5,14 +5,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::until;
-use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_cluster_tests::wait::{sleep_for, until};
 use bristlecone_proto::node::NodeFault;
 use bristlecone_tier::tier;
 use rand::RngExt;
 
 use super::corruption::flip_a_bit;
-use super::{Harness, SETTLE_TIMEOUT, rounds};
+use super::{Harness, rounds};
 
 /// The minimum snapshot content: the number of workflows, and the incompressible bytes in each.
 const WORKFLOWS: usize = 120;
@@ -28,7 +27,7 @@ const WINDOW: Duration = Duration::from_secs(4);
 /// Waits until a node has received one or two chunks of a snapshot file, and returns its path.
 async fn wait_for_part(data_dir: &Path) -> PathBuf {
     let is_part = |file: &PathBuf| fs::metadata(file).is_ok_and(|found| [CHUNK, 2 * CHUNK].contains(&found.len()));
-    until("a partial snapshot file", SETTLE_TIMEOUT, || async {
+    until("a partial snapshot file", || async {
         received(data_dir).into_iter().find(is_part).ok_or("none yet")
     })
     .await
@@ -86,7 +85,7 @@ async fn begin_snapshots(harness: &mut Harness, victim: usize) -> PathBuf {
 async fn hang_disk(harness: &mut Harness, victim: usize) {
     let _frozen = harness.cluster.node(victim).disk().freeze();
     sleep_for(CUT).await;
-    until("the node to report its hung disk", SETTLE_TIMEOUT, || async {
+    until("the node to report its hung disk", || async {
         let status = harness.cluster.status_of(1).await?;
         let mut reports = status.nodes.values().filter_map(|reply| reply.node.as_ref());
         anyhow::ensure!(reports.any(|node| node.has(NodeFault::DiskHung)), "{status:?}");
@@ -128,7 +127,7 @@ async fn snapshot_transfer_is_interrupted() {
         let data_dir = harness.cluster.node(victim).data_dir();
         let cut_off = received_bytes(&data_dir);
         harness.cluster.network().heal(victim);
-        until("a transfer to continue", SETTLE_TIMEOUT, || async {
+        until("a transfer to continue", || async {
             let bytes = received_bytes(&data_dir);
             if bytes == cut_off || bytes == 0 {
                 Err(bytes)
@@ -167,7 +166,7 @@ async fn bit_flip_in_snapshot() {
         harness.cluster.network().restore_bandwidth(victim);
         let node = harness.cluster.node(victim);
         assert!(
-            !node.wait_for_exit(SETTLE_TIMEOUT).await.success(),
+            !node.wait_for_exit().await.success(),
             "the flip of bit {at} in {} was not detected",
             file.display()
         );

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use bristlecone_cluster_tests::Node;
 use bristlecone_cluster_tests::limits::Limit;
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Node, until};
+use bristlecone_cluster_tests::wait::{sleep_for, until};
 use bristlecone_tier::tier;
 
-use super::{Harness, SETTLE_TIMEOUT, rounds};
+use super::{Harness, rounds};
 
 /// How long throughput is measured, before and during the fault.
 const WINDOW: Duration = Duration::from_secs(4);
@@ -55,7 +55,7 @@ async fn slowed(mut harness: Harness, title: &str, limit: impl Fn(&Node) -> anyh
             .expect("the process is running");
         sleep_for(settles).await;
         harness.record_outage(&led);
-        let during = until("signals during the fault", SETTLE_TIMEOUT, || async {
+        let during = until("signals during the fault", || async {
             let measured = harness.measure_throughput(WINDOW).await;
             if measured.signals > 0.0 {
                 Ok(measured)

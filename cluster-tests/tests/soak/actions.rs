@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use bristlecone_cluster_tests::until;
-use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_cluster_tests::wait::{sleep_for, until_limit};
 use bristlecone_proto::record::member::State;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -88,7 +87,7 @@ impl Soak {
             commands.push(self.cluster.spawn_cli(server, &["leave", &id, "--timeout", &seconds]));
         }
         // A fault before this would rightly get the commands refused.
-        until("the nodes to begin leaving", timeout, || async {
+        until_limit("the nodes to begin leaving", timeout, || async {
             let members = self.cluster.status().await?.members;
             let active = members.iter().filter(|member| member.state() == State::Active).count();
             ensure!(active == staying.len() + 1, "{active} members are active");
@@ -97,7 +96,7 @@ impl Soak {
         .await;
         self.disturb_moves(&staying).await;
         for (number, mut command) in leaving.into_iter().zip(commands) {
-            let status = until("`cluster leave`", timeout, || {
+            let status = until_limit("`cluster leave`", timeout, || {
                 self.check_memory();
                 std::future::ready(command.try_wait().expect("poll the process").ok_or("still running"))
             });

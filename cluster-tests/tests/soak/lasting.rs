@@ -3,9 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{backup, until};
+use bristlecone_cluster_tests::backup;
+use bristlecone_cluster_tests::wait::{sleep_for, until};
 use rand::RngExt;
 
 use super::Soak;
@@ -17,7 +16,7 @@ impl Soak {
     /// Freezes a node to which an application is connected. The application can finish its transfers in the meantime
     /// only if the balancer closes that connection, and otherwise fails with a timeout.
     pub async fn freeze(&mut self) {
-        let connected = until("a node with workers' polls", RECOVERY_TIMEOUT, || async {
+        let connected = until("a node with workers' polls", || async {
             let status = self.cluster.status().await?;
             let has_polls = |number: &usize| {
                 let reply = status.nodes.get(&self.cluster.id_in_status(&status, *number));

@@ -19,8 +19,8 @@ use bristlecone_cluster_tests::api::{Api, NAMESPACE, check_history, result};
 use bristlecone_cluster_tests::backup::{self, Backups};
 use bristlecone_cluster_tests::balancer::Balancer;
 use bristlecone_cluster_tests::cluster::leader_of;
-use bristlecone_cluster_tests::mode::setting;
-use bristlecone_cluster_tests::wait::until_costly;
+use bristlecone_cluster_tests::mode::{self, setting};
+use bristlecone_cluster_tests::wait::{TIMEOUT, until_limit};
 use bristlecone_cluster_tests::{Cluster, ObjectStore, archival, disk};
 use bristlecone_proto::record::member::State;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
@@ -79,7 +79,7 @@ async fn applications_see_nothing_of_operations_and_faults() {
 impl Soak {
     /// Starts three of `nodes_max` nodes. With `has_zones`, each node is in one of three zones.
     async fn start(duration: Duration, nodes_max: usize, has_zones: bool) -> Self {
-        let seed = setting("BRISTLECONE_SOAK_SEED", 1);
+        let seed = mode::seed();
         // Each node has that much even in the largest cluster.
         let megabytes = setting("BRISTLECONE_SOAK_MEGABYTES", 15) * (nodes_max / NODES_MIN) as u64;
         println!("seed {seed}; storing {megabytes} MB");
@@ -137,7 +137,7 @@ impl Soak {
     async fn wait_settled(&mut self) {
         let begun = Instant::now();
         let cluster = &self.cluster;
-        until_costly("the end of all moves", self.timeout(), || async {
+        until_limit("the end of all moves", self.timeout(), || async {
             let status = cluster.status().await?;
             let count = cluster.numbers().len();
             let members = status.members.iter().filter(|member| member.state() != State::Removed);
@@ -216,7 +216,7 @@ impl Soak {
 
     /// Returns the time after which moves count as stuck.
     fn timeout(&self) -> Duration {
-        Duration::from_secs(180 + self.megabytes / 5)
+        TIMEOUT + Duration::from_secs(self.megabytes / 5)
     }
 
     /// Prints an event, with the time in the form of the nodes' logs.

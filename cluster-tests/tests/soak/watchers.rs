@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect};
-use bristlecone_cluster_tests::until;
-use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_cluster_tests::cluster::connect;
+use bristlecone_cluster_tests::wait::{TIMEOUT, sleep_for, until};
 use bristlecone_proto::admin::SetConcurrencyLimitRequest;
 use bristlecone_proto::grpc::AdminServiceClient;
 use bristlecone_proto::temporal::api::common::v1::ActivityType;
@@ -54,7 +53,7 @@ impl Watchers {
             queue_max: Some(LIMIT),
             ..Default::default()
         };
-        until("the limit", RECOVERY_TIMEOUT, || async {
+        until("the limit", || async {
             anyhow::Ok(
                 AdminServiceClient::new(connect(address).await?)
                     .set_concurrency_limit(limit.clone())
@@ -62,7 +61,7 @@ impl Watchers {
             )
         })
         .await;
-        let api = Api::new(&[address.to_owned()]).with_timeouts(Duration::from_secs(10), RECOVERY_TIMEOUT);
+        let api = Api::new(&[address.to_owned()]).with_timeouts(Duration::from_secs(10), TIMEOUT);
         let counts = Arc::new(Counts::default());
         let mut tasks = vec![tokio::spawn(list(api.clone(), megabytes, Arc::clone(&counts)))];
         for _ in 0..WORKERS {
@@ -81,7 +80,7 @@ impl Watchers {
             )
         };
         let (lists, started) = read();
-        until("lists and limited activities", RECOVERY_TIMEOUT, || async {
+        until("lists and limited activities", || async {
             assert!(self.tasks.iter().all(|task| !task.is_finished()), "a check has failed");
             let now = read();
             ensure!(now.0 > lists + 1 && now.1 > started + WORKERS, "{now:?}");

@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::backup;
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, split_through};
-use bristlecone_cluster_tests::until;
-use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_cluster_tests::cluster::{META_GROUP, split_through};
+use bristlecone_cluster_tests::wait::{sleep_for, until, until_limit};
 use bristlecone_proto::record::Shard;
 use bristlecone_tier::tier;
 
@@ -19,7 +18,7 @@ const ZONES: usize = 3;
 const SPLIT_MS: u64 = 60;
 
 /// In the `ci` tier, this is covered by the soak test `applications_see_nothing_of_operations_and_faults`.
-#[tier(long, alone, slow, no_rotation, needs(go_sdk, haproxy, minio, python_sdk))]
+#[tier(long, alone, slow, needs(go_sdk, haproxy, minio, python_sdk))]
 async fn applications_see_nothing_of_growth_and_a_lost_zone() {
     let mut soak = Soak::start(Duration::ZERO, NODES, true).await;
     let transfers = soak.applications.pause().await;
@@ -52,7 +51,7 @@ impl Soak {
         let before = self.cluster.wait_status().await.shards;
         let new: Vec<usize> = (NODES_MIN..NODES).map(|_| self.cluster.add()).collect();
         self.log(format_args!("nodes {new:?} join"));
-        let parent = until("an automatic split", self.timeout(), || async {
+        let parent = until_limit("an automatic split", self.timeout(), || async {
             let is_split =
                 |(old, now): &(&Shard, Shard)| now.current_split.is_some() || now.generation > old.generation;
             let mut shards = before.iter().zip(self.cluster.status().await?.shards);
@@ -109,7 +108,7 @@ impl Soak {
     /// Waits until the cluster has settled and survives the loss of any zone, and until everything makes progress.
     async fn wait_for_all(&mut self, watchers: &Watchers) {
         self.wait_settled().await;
-        until("a cluster that survives a zone", RECOVERY_TIMEOUT, || async {
+        until("a cluster that survives a zone", || async {
             let survives = self.cluster.status().await?.survives;
             ensure!(survives.contains("any one zone"), "it survives {survives}");
             Ok(())

@@ -203,13 +203,12 @@ async fn run(seed: u64) -> usize {
 
 #[tokio::test(start_paused = true)]
 async fn acknowledged_rows_survive_random_faults() {
-    let seeds = std::env::var("BRISTLECONE_RAFT_SEEDS")
-        .ok()
-        .and_then(|seeds| seeds.parse().ok())
-        .unwrap_or(4);
+    let setting = |name, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let seeds = setting("BRISTLECONE_RAFT_SEEDS", 4);
+    let first = 6000 * setting("BRISTLECONE_SEED", 1);
     let mut changes = 0;
-    for seed in 0..seeds {
-        changes += run(6000 + seed).await;
+    for seed in first..first + seeds {
+        changes += run(seed).await;
     }
     assert!(changes as u64 > seeds, "leaders changed {changes} times");
 }

@@ -5,7 +5,7 @@
 //! a new kind of result is kept for further mutation. No input may cause a panic, a hang or disproportionate
 //! allocation. Accepted inputs must round-trip, and formats that detect tampering must reject it.
 //!
-//! `BRISTLECONE_FUZZ_INPUTS` sets the number of inputs per target, and `BRISTLECONE_FUZZ_SEED` sets the seed (see
+//! `BRISTLECONE_FUZZ_INPUTS` sets the number of inputs per target, and `BRISTLECONE_SEED` sets the seed (see
 //! `scripts/fuzz`).
 //!
 //! Raft messages are private to their crate, so they are fuzzed in `raft/src/tests/mutated.rs`.

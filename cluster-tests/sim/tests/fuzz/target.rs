@@ -56,7 +56,7 @@ impl Target {
     /// Runs `decode` on all inputs. It should panic if a property is violated.
     pub fn run(self, mut decode: impl FnMut(&[u8]) -> Verdict) {
         let _exclusive = EXCLUSIVE.lock();
-        let seed = number("BRISTLECONE_FUZZ_SEED").unwrap_or(1);
+        let seed = number("BRISTLECONE_SEED").unwrap_or(1);
         let usual = if std::env::var_os("BRISTLECONE_FULL").is_some() {
             self.inputs
         } else {

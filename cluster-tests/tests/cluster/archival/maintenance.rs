@@ -4,15 +4,14 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::process::{Command, Output};
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::archival::{
     self, SHORT_RETENTION, close_run, is_stored, wait_archived, wait_purged, wait_status,
 };
 use bristlecone_cluster_tests::backup::Backups;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{until, until_costly};
 use bristlecone_tier::tier;
 use futures::future::join_all;
 
@@ -153,7 +152,7 @@ async fn start(name: &str) -> (Cluster, Api, String) {
 /// Returns the workflow id and the run id of each new run.
 async fn archive_runs(cluster: &Cluster, api: &Api, ids: &[&'static str]) -> Vec<(&'static str, String)> {
     let runs = join_all(ids.iter().map(async |id| (*id, close_run(api, id, &()).await))).await;
-    until_costly("the records", RECOVERY_TIMEOUT, || async {
+    until_costly("the records", || async {
         let listed = archived_run_ids(api).await;
         if runs.iter().all(|(_, run_id)| listed.contains(run_id)) {
             Ok(())
@@ -187,7 +186,7 @@ async fn assert_only_archived(api: &Api, store: &Directory, runs: &[(&str, Strin
 
 /// Repeats an `archive` command until it prints `message`. A stall can make it fail in other ways.
 async fn wait_output(cluster: &Cluster, arguments: &str, message: &str) {
-    until(message, RECOVERY_TIMEOUT, || async {
+    until(message, || async {
         let output = cluster.command(1, "archive", &Vec::from_iter(arguments.split(' ')));
         if (stdout(&output) + &stderr(&output)).contains(message) {
             Ok(())

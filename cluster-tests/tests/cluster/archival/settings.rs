@@ -2,10 +2,10 @@
 
 use std::process::Stdio;
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::archival;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::temporal::api::enums::v1::ArchivalState::{self, Disabled, Enabled};
 use bristlecone_proto::temporal::api::workflowservice::v1::{DescribeNamespaceRequest, RegisterNamespaceRequest};
 use bristlecone_tier::tier;
@@ -120,7 +120,7 @@ async fn a_development_server_allows_any_directory() {
         .node(1)
         .start_command(command, |_| {})
         .expect("start the server");
-    until("the server", RECOVERY_TIMEOUT, || cluster.status()).await;
+    until("the server", || cluster.status()).await;
     let api = Api::new(&cluster.addresses());
     archival::enable(&api, &uri, DAY).await;
     assert_eq!(

@@ -2,8 +2,8 @@
 
 use std::process::Output;
 
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::Cluster;
+use bristlecone_cluster_tests::wait::{until, until_costly};
 use bristlecone_proto::Message;
 use bristlecone_proto::grpc::{OperatorServiceClient, RawCodec, WorkflowServiceClient};
 use bristlecone_proto::temporal::api::operatorservice::v1::DeleteNamespaceRequest;
@@ -14,7 +14,7 @@ use serde_json::Value;
 use tonic::client::Grpc;
 use tonic::{Code, Request, Status};
 
-use super::{Client, WAIT, random_key, write};
+use super::{Client, random_key, write};
 use crate::{assert_error, json, stderr, stdout};
 
 #[tier(ci, idle)]
@@ -152,7 +152,7 @@ async fn start() -> (Cluster, String) {
             .into();
     }
     cluster.start_all();
-    until_costly("three voters in every group", WAIT, || async {
+    until_costly("three voters in every group", || async {
         let output = cluster.cli(1, &["status", "--tls=false", "--api-key", &key, "-o", "json"]);
         let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         let has_voters = |group: &Value| group["voters"].as_array().is_some_and(|voters| voters.len() == 3);
@@ -186,7 +186,7 @@ impl Operator<'_> {
     }
 
     async fn succeeds(&self, arguments: &str) -> Output {
-        until(arguments, WAIT, || async {
+        until(arguments, || async {
             let output = self.run(arguments);
             if output.status.success() {
                 Ok(output)
@@ -198,7 +198,7 @@ impl Operator<'_> {
     }
 
     async fn fails(&self, arguments: &str, message: &str) {
-        until(message, WAIT, || async {
+        until(message, || async {
             let output = self.run(arguments);
             assert_eq!(output.status.code(), Some(1), "{output:?}");
             if stderr(&output).contains(message) {
@@ -225,7 +225,7 @@ impl Operator<'_> {
             }),
             ..Default::default()
         };
-        until("the registration", WAIT, || async {
+        until("the registration", || async {
             let mut client = WorkflowServiceClient::new(Client::new(&self.cluster.address(1)).0);
             done_or(
                 client.register_namespace(with_key(request.clone(), self.key)).await,
@@ -240,7 +240,7 @@ impl Operator<'_> {
             namespace: namespace.into(),
             ..Default::default()
         };
-        until("the deletion", WAIT, || async {
+        until("the deletion", || async {
             let mut client = OperatorServiceClient::new(Client::new(&self.cluster.address(1)).0);
             done_or(
                 client.delete_namespace(with_key(request.clone(), self.key)).await,
@@ -257,7 +257,7 @@ async fn describe(client: &Client, namespace: &str, key: &str) -> Result<(), Cod
         namespace: namespace.into(),
         ..Default::default()
     };
-    until("a final outcome", WAIT, || async {
+    until("a final outcome", || async {
         match WorkflowServiceClient::new(client.0.clone())
             .describe_namespace(with_key(request.clone(), key))
             .await

@@ -2,12 +2,12 @@
 
 use std::process::Output;
 
-use bristlecone_cluster_tests::until;
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_tier::tier;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, IsCa, KeyPair, SanType};
 use serde_json::json;
 
-use super::{Server, WAIT, random_key, write};
+use super::{Server, random_key, write};
 use crate::{assert_error, json};
 
 const CONFIG: &str = "
@@ -106,7 +106,7 @@ async fn certificates_get_the_roles_of_exact_matches_unless_there_is_a_token() {
         (named(&worker, Vec::new()), json!(["by-name:write", "by-subject:read"])),
     ] {
         issue(&client, params);
-        let output = until("an identity", WAIT, || async {
+        let output = until("an identity", || async {
             let output = whoami(&[]);
             if output.status.success() {
                 Ok(output)

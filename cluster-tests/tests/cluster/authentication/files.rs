@@ -7,7 +7,7 @@ use bristlecone_cluster_tests::node::StartMode;
 use bristlecone_tier::tier;
 use tonic::Code;
 
-use super::{Client, Server, WAIT, random_key, write};
+use super::{Client, Server, random_key, write};
 use crate::configuration::validate;
 use crate::{assert_error, assert_success, stdout};
 
@@ -77,7 +77,7 @@ async fn invalid_files_are_reported_and_valid_ones_apply_before_the_node_joins()
 
     let missing = server.path("missing.key");
     server.start(&["--admin-key-file", &missing]);
-    assert_eq!(server.cluster.node(1).wait_for_exit(WAIT).await.code(), Some(1));
+    assert_eq!(server.cluster.node(1).wait_for_exit().await.code(), Some(1));
     server
         .cluster
         .node(1)

@@ -5,14 +5,14 @@ use std::path::Path;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bristlecone_cluster_tests::jwt::{AUDIENCE, ISSUER, SigningKey, TokenIssuer, claims, key_set};
-use bristlecone_cluster_tests::until;
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_tier::tier;
 use futures::future::join_all;
 use jsonwebtoken::{Algorithm, EncodingKey, Header, get_current_timestamp};
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{Client, Server, WAIT, write};
+use super::{Client, Server, write};
 
 /// An issuer with its own notation for permissions, and no clock leeway.
 const OTHER_ISSUER: &str = "other";
@@ -146,7 +146,7 @@ async fn check_cache(server: &Server, client: &Client, key: &SigningKey, other_k
     assert!(rejected.iter().all(Result::is_err));
     served.expect("a cached token does not wait for a signature check");
 
-    let brief = until("a short-lived token", WAIT, || async {
+    let brief = until("a short-lived token", || async {
         let mut brief = claims(OTHER_ISSUER, "brief", &[]);
         brief["exp"] = json!(get_current_timestamp() + 2);
         let brief = other_key.sign(&brief);

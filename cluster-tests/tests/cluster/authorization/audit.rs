@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use bristlecone_cluster_tests::api::{execution, payloads};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape;
-use bristlecone_cluster_tests::wait::until_costly;
+use bristlecone_cluster_tests::wait::{until, until_costly};
 use bristlecone_proto::admin::DrainNodeRequest;
 use bristlecone_proto::temporal::api::common::v1::Memo;
 use bristlecone_proto::temporal::api::enums::v1::WorkflowIdConflictPolicy;
@@ -54,7 +54,7 @@ pub(super) fn records(path: &Path) -> Vec<Value> {
 /// Waits for a record that has all the fields of `expected`, and returns it.
 pub(super) async fn recorded(path: &Path, expected: Value) -> Value {
     let fields = expected.as_object().expect("an object");
-    until(&expected.to_string(), WAIT, || async {
+    until(&expected.to_string(), || async {
         let records = records(path);
         let found = records
             .iter()
@@ -192,7 +192,7 @@ async fn rotation(secured: &mut Secured, path: &Path) {
 
     std::fs::remove_dir(path).expect("removed");
     node.signal(Signal::HUP);
-    until("a new file", WAIT, || async { std::fs::metadata(path) }).await;
+    until("a new file", || async { std::fs::metadata(path) }).await;
     root.code(&DrainNodeRequest { node_id: 79 }).await;
     recorded(path, json!({"ids": {"node_id": "79"}, "outcome": "failed"})).await;
 
@@ -352,7 +352,7 @@ async fn a_join_is_recorded_and_a_call_without_a_record_fails() {
         .await;
     assert!(status.is_err_and(|status| status.message().contains("cannot write its audit log")));
     assert_eq!(client.code(&describe(SHOP)).await, Code::NotFound);
-    until_costly("the warning", RECOVERY_TIMEOUT, || async {
+    until_costly("the warning", || async {
         let health = cluster.cli(1, &["health", "--allow-too-few-nodes", "--output=json"]);
         let text = String::from_utf8_lossy(&health.stdout).into_owned();
         if text.contains("audit-log-failing") {

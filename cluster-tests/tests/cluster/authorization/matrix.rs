@@ -2,6 +2,7 @@
 
 use bristlecone_cluster_tests::node::{StartMode, free_port};
 use bristlecone_cluster_tests::scrape;
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::admin::{JoinNodeRequest, StandbyStatusRequest, TakeOverRequest};
 use bristlecone_proto::{API_DESCRIPTORS, OWN_DESCRIPTORS};
 use bristlecone_tier::tier;
@@ -167,7 +168,7 @@ async fn every_rpc_admits_exactly_the_expected_roles() {
         ["401", "403", "403", "403", "403", "403", "200", "200", "200"]
     );
     for probe in ["/healthz", "/readyz"] {
-        until(probe, WAIT, || scrape::get(port, probe)).await;
+        until(probe, || scrape::get(port, probe)).await;
     }
     denials_say_what_is_missing(&secured).await;
     anonymous_requests_are_not_read(&secured.anonymous(1)).await;
@@ -265,7 +266,7 @@ async fn denials_say_what_is_missing(secured: &Secured) {
 
 async fn anonymous_requests_are_not_read(anonymous: &Client) {
     for path in [path::<StartWorkflowExecutionRequest>(), path::<JoinNodeRequest>()] {
-        until("a denial before the request is sent", WAIT, || async {
+        until("a denial before the request is sent", || async {
             let endless = Request::new(futures::stream::pending());
             let path = path.parse().expect("a valid path");
             let outcome = anonymous.grpc().await?.client_streaming(endless, path, RawCodec).await;
@@ -309,7 +310,7 @@ async fn only_a_cluster_admin_can_give_a_new_node_its_seed_or_promote_it() {
 
     // Without `--audit-log`, the records are in the node's log, whatever its level.
     let node = &*secured.cluster.node(1);
-    until("the audit records", WAIT, || async {
+    until("the audit records", || async {
         let log = node.log();
         let has = |parts: [&str; 3]| log.lines().any(|line| parts.iter().all(|part| line.contains(part)));
         ensure!(

@@ -1,6 +1,7 @@
 //! A call is authorized in the namespace that it acts on, however the request refers to it and whichever node gets it.
 
 use bristlecone_cluster_tests::api::execution;
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::temporal::api::batch::v1::BatchOperationTermination;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::*;
@@ -121,7 +122,7 @@ async fn task_tokens(tenants: &Tenants) {
     );
     complete(bank, token, "tokens", BANK, schedule).await;
 
-    let token = until("an activity task", WAIT, || async {
+    let token = until("an activity task", || async {
         let poll = message!(PollActivityTaskQueueRequest {
             namespace: BANK,
             task_queue: queue("tokens")
@@ -231,7 +232,7 @@ async fn commands(secured: &Secured, Tenants { shop, bank }: &Tenants) {
         signal,
     )
     .await;
-    until("the allowed signal", WAIT, || async {
+    until("the allowed signal", || async {
         let signals = count(bank, "signaled", EventType::WorkflowExecutionSignaled).await;
         if signals == 4 { Ok(()) } else { Err(signals) }
     })
@@ -313,7 +314,7 @@ async fn batch_jobs(Tenants { shop, bank }: &Tenants) {
     });
     // A retry after an election fails because the job exists.
     assert_eq!(denial(&shop.send(&job).await), None);
-    until("the job to finish", WAIT, || async {
+    until("the job to finish", || async {
         let job: DescribeBatchOperationResponse = shop
             .call(&message!(DescribeBatchOperationRequest {
                 namespace: SHOP,
@@ -371,14 +372,14 @@ async fn namespace_ids(secured: &Secured, Tenants { shop, bank }: &Tenants) {
     // Deletion renames the namespace. Roles for the old name, which anyone may get next, do not reach its data.
     let deleted: DeleteNamespaceResponse = secured.root().call(&delete("", &id)).await.expect("deleted");
     bank.denied(&describe(&deleted.deleted_namespace)).await;
-    until("the node to see the new name", WAIT, || async {
+    until("the node to see the new name", || async {
         denial(&bank.send(&by_id("", &id)).await).ok_or("allowed")
     })
     .await;
 }
 
 pub(super) async fn workflow_task(client: &Client, namespace: &str, name: &str) -> Bytes {
-    until("a workflow task", WAIT, || async {
+    until("a workflow task", || async {
         let poll = message!(PollWorkflowTaskQueueRequest {
             namespace: namespace,
             task_queue: queue(name)

@@ -1,5 +1,6 @@
 //! Credentials and roles on the Nexus HTTP routes.
 
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::temporal::api::nexus::v1::Response;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollNexusTaskQueueRequest, PollNexusTaskQueueResponse, RespondNexusTaskCompletedRequest,
@@ -64,7 +65,7 @@ async fn nexus_routes_need_the_write_role_and_keep_credentials_from_workers() {
 async fn post(address: &str, path: &str, token: Option<&str>) -> u16 {
     let credentials = token.map_or_default(|token| format!("authorization: Bearer {token}\r\n"));
     let request = format!("POST {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n{credentials}{SECRETS}\r\n");
-    until(path, WAIT, || async {
+    until(path, || async {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(request.as_bytes()).await?;
         let mut response = String::new();

@@ -1,6 +1,7 @@
 //! A tenant cannot undo, shorten or escape what the cluster's admin has decided.
 
 use bristlecone_cluster_tests::api::{execution, payloads};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::admin::{SetConcurrencyLimitRequest, UndeleteNamespaceRequest, UnsetConcurrencyLimitRequest};
 use bristlecone_proto::temporal::api::enums::v1::{
     BatchOperationState, NamespaceState, PendingActivityState, TaskQueueType,
@@ -283,7 +284,7 @@ async fn a_tenants_batch_jobs_escape_no_limit() {
         namespace: SHOP,
         job_id: "fast"
     });
-    let took = until("the end of the job", WAIT, || async {
+    let took = until("the end of the job", || async {
         let job: DescribeBatchOperationResponse = tenant.call(&describe).await?;
         ensure!(job.state() == BatchOperationState::Completed && job.failure_operation_count == 0);
         Ok(nanos(&job.close_time.expect("closed")) - nanos(&job.start_time.expect("started")))
@@ -299,7 +300,7 @@ async fn a_tenants_batch_jobs_escape_no_limit() {
     assert_eq!(tenant.code(&reset).await, Code::InvalidArgument);
 
     // Concurrent starts can all find that no job is running. At first, the rate limit may refuse all of them.
-    let ids = until("the start of a job", WAIT, || async {
+    let ids = until("the start of a job", || async {
         let starts = ["a", "b", "c", "d"].map(|id| async move {
             let request = job(id, 2, 0.001).encode_to_vec().into();
             let outcome = tenant.send_once(&path::<StartBatchOperationRequest>(), request).await;
@@ -310,7 +311,7 @@ async fn a_tenants_batch_jobs_escape_no_limit() {
         Ok(ids)
     })
     .await;
-    let running = until("the activities of all jobs", WAIT, || async {
+    let running = until("the activities of all jobs", || async {
         let mut running = Vec::new();
         for id in &ids {
             let describe = message!(DescribeWorkflowExecutionRequest {

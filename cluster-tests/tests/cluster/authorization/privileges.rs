@@ -4,7 +4,7 @@ use bristlecone_cluster_tests::api::payloads;
 use bristlecone_cluster_tests::jwt::{ISSUER, claims};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape;
-use bristlecone_cluster_tests::wait::until_costly;
+use bristlecone_cluster_tests::wait::{until, until_costly};
 use bristlecone_proto::admin::{CreateApiKeyRequest, SetConcurrencyLimitRequest, WhoAmIRequest, WhoAmIResponse};
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::*;
@@ -93,7 +93,7 @@ async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
             .all(Option::is_some),
         "{created:?} {terminated:?} {polled:?}"
     );
-    let keys = until_costly("the key's last use", WAIT, || async {
+    let keys = until_costly("the key's last use", || async {
         let keys = json(&secured.cli("auth key list -o json"), 0);
         if keys[0]["last_used"].is_string() {
             Ok(keys)
@@ -205,13 +205,13 @@ async fn a_running_activity_outlives_a_rotation_of_the_token_key() {
     for worker in &workers {
         assert_eq!(worker.code(&heartbeat).await, Code::Ok);
     }
-    until("a rotation", WAIT, || async {
+    until("a rotation", || async {
         let output = secured.cli("auth rotate-token-key --keep 0s");
         if output.status.success() { Ok(()) } else { Err(output) }
     })
     .await;
     for worker in &workers {
-        until("the old token to be rejected", WAIT, || async {
+        until("the old token to be rejected", || async {
             let code = worker.code(&heartbeat).await;
             if code == Code::InvalidArgument {
                 Ok(())
@@ -327,7 +327,7 @@ async fn only_listed_namespaces_call_an_endpoint_and_only_its_handler_completes(
             namespace: namespace,
             execution: history(namespace, "result").execution
         });
-        until("an attempt of the callback", WAIT, || async {
+        until("an attempt of the callback", || async {
             let described: DescribeWorkflowExecutionResponse = root.call(&describe).await?;
             ensure!(
                 described
@@ -395,7 +395,7 @@ async fn a_writer_changes_its_own_concurrency_limit_but_not_an_admins() {
 }
 
 async fn wait_for_event(client: &Client, namespace: &str, workflow_id: &str, wanted: EventType) {
-    until(wanted.as_str_name(), WAIT, || async {
+    until(wanted.as_str_name(), || async {
         let events = events(client, namespace, workflow_id).await;
         if events.contains(&wanted) { Ok(()) } else { Err(events) }
     })

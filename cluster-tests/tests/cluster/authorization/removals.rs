@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use bristlecone_cluster_tests::api::execution;
 use bristlecone_cluster_tests::scrape;
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::*;
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, Payload};
@@ -365,7 +366,7 @@ async fn wait_for_running(client: &Client, expected: usize) {
         namespace: SHOP,
         query: "ExecutionStatus = 'Running'"
     });
-    until("the running workflows", WAIT, || async {
+    until("the running workflows", || async {
         let response: CountWorkflowExecutionsResponse = client.call(&request).await?;
         ensure!(response.count == expected as i64, "{} are running", response.count);
         Ok(())
@@ -435,7 +436,7 @@ async fn removed(log: &Path, method: &str, ids: Value) {
             .flatten()
             .all(|(name, id)| record["ids"][name] == *id)
     };
-    until(&format!("{method} {ids}"), WAIT, || async {
+    until(&format!("{method} {ids}"), || async {
         let found: Vec<Value> = records(log)
             .into_iter()
             .filter(|record| record["method"] == method)

@@ -4,7 +4,7 @@ use bristlecone_cluster_tests::api::{execution, payloads};
 use bristlecone_cluster_tests::calls::{Port, declared};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape;
-use bristlecone_cluster_tests::wait::until_costly;
+use bristlecone_cluster_tests::wait::{until, until_costly, within};
 use bristlecone_proto::admin::WhoAmIRequest;
 use bristlecone_proto::temporal::api::command::v1::command::Attributes;
 use bristlecone_proto::temporal::api::command::v1::*;
@@ -98,7 +98,7 @@ async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
     complete(shop, workflow_task(shop, SHOP, "w1").await, "w1", SHOP, done).await;
     wait_for_usage(&secured, |usage| usage["open_workflows"] == OPEN_MAX - 1).await;
     rejected(shop, &start(SHOP, "late"), "maxStoredBytes").await;
-    until_costly("the gauges", WAIT, || async {
+    until_costly("the gauges", || async {
         let open = scrape::metric(port, "namespace_open_workflows{namespace=\"shop\"}").await;
         let quota = scrape::metric(port, "namespace_stored_bytes_quota{namespace=\"shop\"}").await;
         ensure!(
@@ -127,7 +127,7 @@ async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
         .send(&message!(DeleteNamespaceRequest { namespace: SHOP }))
         .await
         .expect("deleted");
-    until_costly("the namespace to be gone", WAIT, || async {
+    until_costly("the namespace to be gone", || async {
         let usage = json(&secured.cli("namespace usage -o json"), 0);
         if usage.to_string().contains(SHOP) {
             Err(usage)
@@ -164,7 +164,7 @@ async fn a_tenant_that_holds_all_connections_loses_some_to_others() {
             refused.send(())
         });
     }
-    bristlecone_cluster_tests::within("the limit on connections", WAIT, refusals.recv()).await;
+    within("the limit on connections", refusals.recv()).await;
     for number in 0..20 {
         let bank = secured.client(1, "bank", &["bank:write"]);
         let request = start(BANK, &number.to_string());
@@ -261,7 +261,7 @@ async fn cluster_wide_calls_of_a_tenant_leave_the_node_limit_to_others() {
 
 /// Asserts that the first final response to a request is the rejection for this quota.
 pub(super) async fn rejected<Q: Name>(client: &Client, request: &Q, quota: &str) {
-    until(quota, WAIT, || async {
+    until(quota, || async {
         let status = client
             .send_once(&path::<Q>(), request.encode_to_vec().into())
             .await
@@ -279,7 +279,7 @@ pub(super) async fn rejected<Q: Name>(client: &Client, request: &Q, quota: &str)
 async fn wait_for_usage(secured: &Secured, holds: impl Fn(&Value) -> bool) {
     let token = secured.issuer.token("reader", &["shop:read"]);
     for number in secured.cluster.numbers() {
-        until_costly("the usage", WAIT, || async {
+        until_costly("the usage", || async {
             let output = secured.cluster.command(
                 number,
                 "namespace",

@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, connect, shard_of};
+use bristlecone_cluster_tests::cluster::{connect, shard_of};
 use bristlecone_cluster_tests::mode::is_full;
 use bristlecone_cluster_tests::node::{Location, StartMode};
 use bristlecone_cluster_tests::object_store::ObjectStore;
@@ -117,7 +117,7 @@ async fn rehearse(cluster: &mut Cluster, operator: &mut Operator) {
 
 /// Waits for a restore point that is later than `time`, and returns its time.
 pub(super) async fn point_after(cluster: &Cluster, time: Timestamp) -> Timestamp {
-    until_costly("a restore point", RECOVERY_TIMEOUT, || async {
+    until_costly("a restore point", || async {
         let mut admin = AdminServiceClient::new(connect(&cluster.address(1)).await?);
         let status = admin.backup_status(BackupStatusRequest {}).await?.into_inner();
         let point = status.state.and_then(|state| state.progress?.point?.time);

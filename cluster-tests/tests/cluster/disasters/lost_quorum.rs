@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::ensure;
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::record::member::State;
 use bristlecone_tier::tier;
 use futures::future::try_join_all;
@@ -109,7 +109,7 @@ async fn replace_a_disk(cluster: &mut Cluster, operator: &mut Operator) {
     let [remove, start] = section("One disk is lost");
     cluster.node(3).kill();
     cluster.node(3).wipe();
-    until("the removal", RECOVERY_TIMEOUT, || async {
+    until("the removal", || async {
         // An attempt that fails during an election may still take effect.
         let output = operator.output(&remove.script);
         ensure!(

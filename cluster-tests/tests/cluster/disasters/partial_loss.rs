@@ -6,7 +6,7 @@ use std::fs;
 use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::backup::Backups;
-use bristlecone_cluster_tests::cluster::{RECOVERY_TIMEOUT, shard_of};
+use bristlecone_cluster_tests::cluster::shard_of;
 use bristlecone_cluster_tests::object_store::ObjectStore;
 use bristlecone_tier::tier;
 use futures::future::try_join_all;
@@ -93,7 +93,7 @@ async fn the_only_node_names_a_remedy_for_its_corrupt_log_that_works() {
         fs::write(file.expect("readable").path(), [0xA5; 8_192]).expect("writable");
     }
     node.start().expect("start the node");
-    node.wait_for_exit(RECOVERY_TIMEOUT).await;
+    node.wait_for_exit().await;
     assert!(node.log().contains("`bristlecone cluster recover`"), "{}", node.log());
     let operator = operator(&mut cluster, &backups, 1);
     assert_eq!(recover(&mut cluster, &operator, "").await, expected);

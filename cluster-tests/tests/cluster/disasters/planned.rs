@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::archival::terminate;
 use bristlecone_cluster_tests::backup::Backups;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::load::Load;
 use bristlecone_cluster_tests::object_store::ObjectStore;
-use bristlecone_cluster_tests::wait::sleep_for;
+use bristlecone_cluster_tests::wait::{sleep_for, within};
 use bristlecone_cluster_tests::worker::Worker;
-use bristlecone_cluster_tests::{Cluster, within};
 use bristlecone_tier::tier;
 
 use super::{Consent, Operator, section};
@@ -52,7 +51,7 @@ async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
     operator.resume(Consent::NotNeeded).await;
     let api = Api::new(&new.addresses());
     for writer in writers {
-        for id in within("a rejection", RECOVERY_TIMEOUT, writer).await.expect("it ran") {
+        for id in within("a rejection", writer).await.expect("it ran") {
             api.signal(&id, "moved", &(), "moved")
                 .await
                 .expect("it was acknowledged");

@@ -204,7 +204,7 @@ async fn a_payload_limit_that_cannot_take_effect_is_rejected() {
     ] {
         node.flags = flags.map(String::from).into();
         node.start().expect("spawned");
-        assert!(!node.wait_for_exit(Duration::from_secs(60)).await.success());
+        assert!(!node.wait_for_exit().await.success());
         assert!(node.log().contains(error), "{}", node.log());
     }
 

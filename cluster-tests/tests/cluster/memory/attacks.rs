@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use bristlecone_cluster_tests::api::{NAMESPACE, execution};
 use bristlecone_cluster_tests::mode::is_full;
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{until, within};
+use bristlecone_cluster_tests::wait::{sleep_for, until, within};
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleActivityTaskCommandAttributes, command};
 use bristlecone_proto::temporal::api::common::v1::{ActivityType, Memo, Payload, Payloads, WorkflowType};
 use bristlecone_proto::temporal::api::enums::v1::{CommandType, HistoryEventFilterType, ScheduleOverlapPolicy};
@@ -348,7 +347,7 @@ pub async fn unread_responses(hostile: &Hostile) {
         .connect_lazy();
     let request = || raw_request::<GetWorkflowExecutionHistoryRequest>(Body::new(Full::new(message.clone())));
     let calls = join_all((0..size(300, 1_000)).map(|_| channel.clone().oneshot(request())));
-    let responses = within("the headers of all responses", TIMEOUT, calls).await;
+    let responses = within("the headers of all responses", calls).await;
     let code = |response: &http::Response<Body>| {
         tonic::Status::from_header_map(response.headers()).map(|status| status.code())
     };
@@ -398,7 +397,7 @@ pub async fn unfinished_requests(hostile: &Hostile) {
             }));
         });
     }
-    until("all bodies sent or rejected", TIMEOUT, || async {
+    until("all bodies sent or rejected", || async {
         let settled = settled.load(Ordering::Relaxed);
         if settled == counts.iter().sum::<usize>() {
             Ok(())
@@ -557,7 +556,7 @@ pub async fn scheduled_starts(hostile: &Hostile) {
         namespace: HOSTILE.to_owned(),
         query,
     };
-    until("every scheduled start", TIMEOUT, || async {
+    until("every scheduled start", || async {
         let CountWorkflowExecutionsResponse { count, .. } = hostile.call_until_ok(0, count).await;
         if count == MINUTES * ids.len() as i64 {
             Ok(())

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::cluster::shard_of;
-use bristlecone_cluster_tests::wait::sleep_for;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::{sleep_for, until};
 use bristlecone_proto::admin::ClusterStatusResponse;
 use bristlecone_proto::grpc::RawCodec;
 use bristlecone_proto::temporal::api::common::v1::WorkflowType;
@@ -68,7 +68,7 @@ impl Hostile {
             ..Default::default()
         };
         for node in 0..hostile.addresses.len() {
-            let described = until("the namespace", TIMEOUT, || hostile.call(node, &describe, TIMEOUT)).await;
+            let described = until("the namespace", || hostile.call(node, &describe, TIMEOUT)).await;
             let described = DescribeNamespaceResponse::decode(described).expect("valid");
             hostile.namespace_id = described.namespace_info.expect("the response has namespace info").id;
         }

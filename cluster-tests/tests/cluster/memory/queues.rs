@@ -1,7 +1,8 @@
 //! Task queues that do not fit into memory are evicted, and are still served from storage.
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::node::free_port;
-use bristlecone_cluster_tests::{Cluster, until};
+use bristlecone_cluster_tests::wait::until;
 use bristlecone_proto::temporal::api::workflowservice::v1::{
     PollActivityTaskQueueRequest, PollActivityTaskQueueResponse, PollWorkflowTaskQueueResponse,
     RespondWorkflowTaskCompletedRequest,
@@ -9,7 +10,7 @@ use bristlecone_proto::temporal::api::workflowservice::v1::{
 use bristlecone_tier::tier;
 
 use super::attacks::schedule_activity;
-use super::hostile::{HOSTILE, Hostile, TIMEOUT, for_each_concurrent, poll_request, queue, start_request};
+use super::hostile::{HOSTILE, Hostile, for_each_concurrent, poll_request, queue, start_request};
 use super::{Honest, metric};
 
 const WORKFLOWS: usize = 10;
@@ -90,20 +91,16 @@ async fn check_accounts(port: u16, accounts: &[&str]) {
                 .await
                 .unwrap_or(0.0)
         };
-        until(
-            "evictions that keep the account within its capacity",
-            TIMEOUT,
-            || async {
-                let evictions = read("evictions").await;
-                let used = read("used_bytes").await;
-                let is_bounded = evictions > 0.0 && used > 1.0 && used <= 1.25 * read("capacity_bytes").await;
-                if is_bounded {
-                    Ok(())
-                } else {
-                    Err((account, evictions, used))
-                }
-            },
-        )
+        until("evictions that keep the account within its capacity", || async {
+            let evictions = read("evictions").await;
+            let used = read("used_bytes").await;
+            let is_bounded = evictions > 0.0 && used > 1.0 && used <= 1.25 * read("capacity_bytes").await;
+            if is_bounded {
+                Ok(())
+            } else {
+                Err((account, evictions, used))
+            }
+        })
         .await;
     }
 }

@@ -179,6 +179,6 @@ async fn certificates_and_cas_are_replaced_under_load() {
 
 async fn assert_start_fails(node: &mut Node, message: &str) {
     node.start().expect("spawned");
-    assert_eq!(node.wait_for_exit(RECOVERY_TIMEOUT).await.code(), Some(1));
+    assert_eq!(node.wait_for_exit().await.code(), Some(1));
     assert!(node.log().contains(message), "{}", node.log());
 }

@@ -5,11 +5,11 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use bristlecone_cluster_tests::api::{Api, NAMESPACE, execution};
 use bristlecone_cluster_tests::backup::Backups;
-use bristlecone_cluster_tests::cluster::{META_GROUP, RECOVERY_TIMEOUT, connect, leader_of};
+use bristlecone_cluster_tests::cluster::{META_GROUP, connect, leader_of};
 use bristlecone_cluster_tests::node::free_port;
 use bristlecone_cluster_tests::scrape::{get, has_problem};
-use bristlecone_cluster_tests::wait::until_costly;
-use bristlecone_cluster_tests::{Cluster, archival, until};
+use bristlecone_cluster_tests::wait::{TIMEOUT, until, until_costly};
+use bristlecone_cluster_tests::{Cluster, archival};
 use bristlecone_proto::grpc::OperatorServiceClient;
 use bristlecone_proto::temporal::api::activity::v1::ActivityOptions;
 use bristlecone_proto::temporal::api::command::v1::{Command, ScheduleActivityTaskCommandAttributes, command};
@@ -59,7 +59,7 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     let mut source = Cluster::start("restore-source", 3).await;
     let uri = backup_uri(&mut source);
     let tokens = fill_and_back_up(&source, &uri).await;
-    let source_status = until("the status", RECOVERY_TIMEOUT, || source.status()).await;
+    let source_status = until("the status", || source.status()).await;
     assert!(stdout(&wait_cli_success(&source, 1, &["resume"]).await).contains("is not held"));
     source.kill_all();
 
@@ -89,7 +89,7 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
         "{status}"
     );
     assert!(stdout(&wait_cli_success(&cluster, 1, &["health"]).await).contains("warning: held"));
-    until("readiness and the metric", RECOVERY_TIMEOUT, || async {
+    until("readiness and the metric", || async {
         get(port, "/readyz").await?;
         ensure!(has_problem(port, "held").await == Some(true));
         Ok(())
@@ -121,7 +121,7 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
             .contains("discarding this node's restored rows")
     );
     // The metadata group needs its new voters too.
-    until_costly("three voters in the metadata group", RECOVERY_TIMEOUT, || async {
+    until_costly("three voters in the metadata group", || async {
         let status = cluster.status().await?;
         ensure!(
             leader_of(&status, META_GROUP)
@@ -206,7 +206,7 @@ async fn an_operators_hold_accepts_results_and_repairs_until_it_is_final() {
     .expect("started");
     let terminated = || api.count("TaskQueue = 'backlog' AND ExecutionStatus = 'Terminated'");
     let wait_terminated = async |count: i64| {
-        until_costly("terminations", RECOVERY_TIMEOUT, || async {
+        until_costly("terminations", || async {
             ensure!(terminated().await? >= count);
             Ok(())
         })
@@ -264,10 +264,7 @@ async fn an_operators_hold_accepts_results_and_repairs_until_it_is_final() {
     );
     wait_cli_error(&cluster, 1, &["take-over"], "call the takeover off").await;
     assert!(stdout(&wait_cli_success(&cluster, 1, &["resume"]).await).contains("called off"));
-    until("the withheld task", RECOVERY_TIMEOUT, || {
-        poll_workflow_task(&api, "lost")
-    })
-    .await;
+    until("the withheld task", || poll_workflow_task(&api, "lost")).await;
     wait_terminated(WORKFLOWS).await;
 }
 
@@ -280,7 +277,7 @@ async fn fill_and_back_up(source: &Cluster, uri: &str) -> Tokens {
         .await
         .expect("started");
     api.start("busy", "W", "busy", &(), "busy").await.expect("started");
-    until("three scheduled activities", RECOVERY_TIMEOUT, || async {
+    until("three scheduled activities", || async {
         // An attempt whose response was lost may have succeeded.
         if !has_event(&api, "busy", EventType::ActivityTaskScheduled).await {
             let sticky = TaskQueue {
@@ -305,7 +302,7 @@ async fn fill_and_back_up(source: &Cluster, uri: &str) -> Tokens {
         anyhow::Ok(())
     })
     .await;
-    let activity_before_point = until("an activity", RECOVERY_TIMEOUT, || poll_activity(&api, "before")).await;
+    let activity_before_point = until("an activity", || poll_activity(&api, "before")).await;
     back_up(source, uri).await;
 
     api.start("lost", "W", "lost", &(), "lost").await.expect("started");
@@ -316,8 +313,8 @@ async fn fill_and_back_up(source: &Cluster, uri: &str) -> Tokens {
     );
     Tokens {
         activity_before_point,
-        activity_after_point: until("an activity", RECOVERY_TIMEOUT, || poll_activity(&api, "after")).await,
-        workflow_task_after_point: until("a task", RECOVERY_TIMEOUT, || poll_workflow_task(&api, "waiting")).await,
+        activity_after_point: until("an activity", || poll_activity(&api, "after")).await,
+        workflow_task_after_point: until("a task", || poll_workflow_task(&api, "waiting")).await,
         page: page.expect("listed").next_page_token,
     }
 }
@@ -343,7 +340,7 @@ async fn make_jobs_due(cluster: &Cluster) {
             .err()
             .is_none_or(|status| status.code() == Code::AlreadyExists)
     );
-    until("a deleted namespace", RECOVERY_TIMEOUT, || async {
+    until("a deleted namespace", || async {
         let delay = Some(prost_types::Duration {
             seconds: 0,
             nanos: 1_000_000,
@@ -432,10 +429,10 @@ async fn check_held(cluster: &Cluster, tokens: &Tokens) {
         let is_held = status.code() == Code::Unavailable && status.message().contains("cluster resume");
         if is_held { Ok(()) } else { Err(status) }
     };
-    let start = until("a rejected start", RECOVERY_TIMEOUT, || async {
+    let start = until("a rejected start", || async {
         is_held(once.start("new", "W", "q", &(), "new").await.expect_err("held"))
     });
-    let completion = until("a rejected result", RECOVERY_TIMEOUT, || async {
+    let completion = until("a rejected result", || async {
         is_held(
             complete_activity(&once, &tokens.activity_before_point)
                 .await
@@ -465,35 +462,25 @@ async fn check_resumed(api: &Api, tokens: &Tokens) {
         }
     );
     assert_eq!(page.expect_err("another timeline").code(), Code::InvalidArgument);
-    until("the activity to run again", RECOVERY_TIMEOUT, || {
-        poll_activity(api, "after")
-    })
-    .await;
+    until("the activity to run again", || poll_activity(api, "after")).await;
     let completed = complete_activity(api, &tokens.activity_after_point).await;
     assert_eq!(completed.expect_err("another attempt").code(), Code::NotFound);
     // A retry finds the activity completed, so the history decides.
     drop(complete_activity(api, &tokens.activity_before_point).await);
 
-    until("a task from the backlog", RECOVERY_TIMEOUT, || {
-        poll_workflow_task(api, "backlog")
+    until("a task from the backlog", || poll_workflow_task(api, "backlog")).await;
+    until_costly("the result, the timeout and the scheduled start", || async {
+        ensure!(
+            has_event(api, "busy", EventType::ActivityTaskCompleted).await,
+            "no result"
+        );
+        ensure!(
+            has_event(api, "busy", EventType::ActivityTaskTimedOut).await,
+            "no timeout"
+        );
+        ensure!(api.count(SCHEDULED_RUNS).await? == 1, "no scheduled start");
+        Ok(())
     })
-    .await;
-    until_costly(
-        "the result, the timeout and the scheduled start",
-        RECOVERY_TIMEOUT,
-        || async {
-            ensure!(
-                has_event(api, "busy", EventType::ActivityTaskCompleted).await,
-                "no result"
-            );
-            ensure!(
-                has_event(api, "busy", EventType::ActivityTaskTimedOut).await,
-                "no timeout"
-            );
-            ensure!(api.count(SCHEDULED_RUNS).await? == 1, "no scheduled start");
-            Ok(())
-        },
-    )
     .await;
     for event in api.history("busy", "").await.expect("a history") {
         if let Some(Attributes::WorkflowTaskScheduledEventAttributes(scheduled)) = event.attributes {
@@ -566,7 +553,7 @@ async fn poll_workflow_task(api: &Api, name: &str) -> anyhow::Result<Bytes> {
 
 async fn poll_activity(api: &Api, name: &str) -> anyhow::Result<Bytes> {
     // A client that gave up on a poll could lose a task that takes an hour to time out.
-    let api = api.clone().with_timeouts(Duration::from_secs(30), RECOVERY_TIMEOUT);
+    let api = api.clone().with_timeouts(Duration::from_secs(30), TIMEOUT);
     let task = call!(
         api,
         poll_activity_task_queue,

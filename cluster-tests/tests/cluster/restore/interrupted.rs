@@ -4,13 +4,13 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Stdio;
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::backup::Backups;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
 use bristlecone_cluster_tests::object_store::ObjectStore;
 use bristlecone_cluster_tests::preload::forbid_static_destructors;
-use bristlecone_cluster_tests::{Cluster, within};
+use bristlecone_cluster_tests::wait::within;
 use bristlecone_tier::tier;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -51,9 +51,7 @@ async fn a_restore_and_a_verification_wait_for_the_end_of_an_outage() {
             .spawn()
             .expect("runs");
         let mut messages = BufReader::new(child.stderr.take().expect("piped")).lines();
-        let message = within("a message", RECOVERY_TIMEOUT, messages.next_line())
-            .await
-            .expect("readable");
+        let message = within("a message", messages.next_line()).await.expect("readable");
         assert!(
             message
                 .as_ref()
@@ -61,12 +59,7 @@ async fn a_restore_and_a_verification_wait_for_the_end_of_an_outage() {
             "{message:?}"
         );
         store.start();
-        assert!(
-            within("the command", RECOVERY_TIMEOUT, child.wait())
-                .await
-                .expect("it ran")
-                .success()
-        );
+        assert!(within("the command", child.wait()).await.expect("it ran").success());
     }
 }
 

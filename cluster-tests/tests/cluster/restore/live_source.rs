@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::ensure;
 use bristlecone_cluster_tests::api::{Api, NAMESPACE};
 use bristlecone_cluster_tests::backup::Backups;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
-use bristlecone_cluster_tests::{Cluster, archival, until};
+use bristlecone_cluster_tests::wait::until;
+use bristlecone_cluster_tests::{Cluster, archival};
 use bristlecone_proto::temporal::api::workflowservice::v1::ListArchivedWorkflowExecutionsRequest;
 use bristlecone_tier::tier;
 
@@ -68,7 +68,7 @@ async fn later_runs_of_a_running_source_need_consent_and_are_marked_in_the_archi
         namespace: NAMESPACE.into(),
         ..Default::default()
     };
-    let mut runs = until("four archived runs", RECOVERY_TIMEOUT, || async {
+    let mut runs = until("four archived runs", || async {
         let listed = new.call(request.clone(), |mut client, request| async move {
             client.list_archived_workflow_executions(request).await
         });

@@ -5,9 +5,9 @@ use std::process::Command;
 
 use bristlecone_cluster_tests::api::Api;
 use bristlecone_cluster_tests::backup::{self, Backups};
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::server_binary;
-use bristlecone_cluster_tests::{Cluster, Node, until};
+use bristlecone_cluster_tests::wait::until;
+use bristlecone_cluster_tests::{Cluster, Node};
 use bristlecone_tier::tier;
 use serde_json::Value;
 
@@ -139,7 +139,7 @@ async fn a_share_that_is_mounted_after_a_new_cluster_has_begun_is_not_restored_s
         cluster.wait_healthy().await;
         wait_for_schedule(&cluster, &backups.uri, 7 * DAY).await;
         backup::wait_current(&cluster).await;
-        until("the owner log's first entry", RECOVERY_TIMEOUT, || async {
+        until("the owner log's first entry", || async {
             fs::metadata(place.join("owner/1"))
         })
         .await;

@@ -5,10 +5,10 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::node::{Location, StartMode, free_port, server_binary};
 use bristlecone_cluster_tests::secure::{Certs, TlsClient};
-use bristlecone_cluster_tests::{Cluster, mode, scrape, until};
+use bristlecone_cluster_tests::wait::until;
+use bristlecone_cluster_tests::{Cluster, mode, scrape};
 use bristlecone_tier::tier;
 
 use super::{Server, bristlecone, run, wait_until_served};
@@ -18,7 +18,7 @@ const ADMIN: &str = "--tls-cert-path clients/admin.crt --tls-key-path clients/ad
 
 /// Retries a command until it succeeds.
 async fn succeeds(mut command: Command) -> Output {
-    until(&format!("{command:?}"), RECOVERY_TIMEOUT, || {
+    until(&format!("{command:?}"), || {
         let output = command.output().expect("run the command");
         async {
             if output.status.success() {
@@ -165,10 +165,7 @@ async fn a_waiting_node_serves_tls_and_may_leave_its_metrics_port_open() {
     wait_until_served(&server.certs.anonymous(), &server.address, &pem).await;
     let internal = server.cluster.node(seed).location.internal.clone();
     assert_success(&server.cluster.cli(1, &["join", &internal]));
-    until("plaintext metrics", RECOVERY_TIMEOUT, || {
-        scrape::get(server.metrics_port, "/metrics")
-    })
-    .await;
+    until("plaintext metrics", || scrape::get(server.metrics_port, "/metrics")).await;
 }
 
 /// Runs `scripts/cluster` with its own directory and ports, and removes its cluster on drop.
@@ -223,7 +220,7 @@ async fn the_cluster_script_runs_a_secured_cluster() {
     assert_success(&script.shell("eval \"$($0 env)\" && $1 cluster members"));
     let plain = format!("$1 cluster members --address 127.0.0.1:{}", script.first_port);
     assert_error(&script.shell(&plain), "the server requires TLS");
-    until("a healthy status", RECOVERY_TIMEOUT, || async {
+    until("a healthy status", || async {
         let output = script.shell("$0 status");
         if output.status.success() { Ok(()) } else { Err(output) }
     })

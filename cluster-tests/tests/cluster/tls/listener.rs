@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bristlecone_cluster_tests::api::Api;
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
+use bristlecone_cluster_tests::scrape;
 use bristlecone_cluster_tests::secure::{Certs, SERVER_NAME, TlsClient, handshake};
-use bristlecone_cluster_tests::{scrape, until, within};
+use bristlecone_cluster_tests::wait::{until, within_limit};
 use bristlecone_tier::tier;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rustls::{ClientConnection, HandshakeKind};
@@ -37,7 +37,7 @@ async fn open(connector: &TlsConnector, address: &str) -> anyhow::Result<TlsStre
 async fn closed(what: &str, mut stream: impl AsyncRead + Unpin) {
     // A reset also closes the connection.
     drop(
-        within(
+        within_limit(
             what,
             CLOSE_TIMEOUT,
             tokio::io::copy(&mut stream, &mut tokio::io::sink()),
@@ -112,7 +112,7 @@ async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
     let old = stdout(&openssl(certs, &old));
     assert!(old.contains("New, TLSv1.2") && !old.contains("Reused"), "{old}");
 
-    let (brief, stream, expiry) = until("a connection before the expiry", RECOVERY_TIMEOUT, || async {
+    let (brief, stream, expiry) = until("a connection before the expiry", || async {
         let expiry = OffsetDateTime::now_utc().unix_timestamp() + 3;
         let (cert, key) = issue(certs, "client-ca", ClientAuth, (-60, 3));
         fs::write(certs.path("clients/brief.crt"), cert)?;
@@ -123,7 +123,7 @@ async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
     .await;
     closed("the connection of an expired certificate", stream).await;
     assert!(OffsetDateTime::now_utc().unix_timestamp() >= expiry);
-    until("the expired certificate to be rejected", RECOVERY_TIMEOUT, || async {
+    until("the expired certificate to be rejected", || async {
         open(&brief, address)
             .await
             .err()
@@ -148,7 +148,7 @@ async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
         "client-ca.crt",
         &(certs.read("client-ca.crt") + &next.read("client-ca.crt")),
     )]);
-    let _kept = until("the new CA", RECOVERY_TIMEOUT, || open(&newcomer, address)).await;
+    let _kept = until("the new CA", || open(&newcomer, address)).await;
 
     // A broken server certificate does not hold up the removal of a CA.
     server.install(&[("server.crt", ""), ("client-ca.crt", &next.read("client-ca.crt"))]);

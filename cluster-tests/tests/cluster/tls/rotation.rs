@@ -5,11 +5,11 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::time::Duration;
 
+use bristlecone_cluster_tests::Cluster;
 use bristlecone_cluster_tests::api::{self, Api};
-use bristlecone_cluster_tests::cluster::RECOVERY_TIMEOUT;
 use bristlecone_cluster_tests::secure::{Certs, TlsClient};
+use bristlecone_cluster_tests::wait::{TIMEOUT, until};
 use bristlecone_cluster_tests::worker::Worker;
-use bristlecone_cluster_tests::{Cluster, until};
 use bristlecone_tier::tier;
 
 use super::wait_until_served;
@@ -53,7 +53,7 @@ async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
     let logs: Vec<_> = cluster.running_nodes().map(|node| node.log_path()).collect();
     let worker = Worker::start(&addresses[0], QUEUE).await;
     let first_client = Api::once(&addresses[0]);
-    until("a first call", RECOVERY_TIMEOUT, || first_client.namespace_id()).await;
+    until("a first call", || first_client.namespace_id()).await;
 
     let started = Cell::new(0u32);
     let completed = Cell::new(0u32);
@@ -74,7 +74,7 @@ async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
     };
     let progress = async || {
         let target = completed.get() + 6;
-        until("more workflows", RECOVERY_TIMEOUT, || async {
+        until("more workflows", || async {
             (completed.get() >= target).then_some(()).ok_or(())
         })
         .await;
@@ -89,7 +89,7 @@ async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
         // The certificate arrives before its key.
         publish(&old, "v2", &new_cert, &old_key, &both_cas);
         for log in &logs {
-            until("the mismatch to be logged", RECOVERY_TIMEOUT, || async {
+            until("the mismatch to be logged", || async {
                 let log = fs::read_to_string(log).unwrap_or_default();
                 log.contains("keeping the last good state: the private key")
                     .then_some(())
@@ -115,12 +115,12 @@ async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
         worker.stop().await;
         first_client
             .clone()
-            .with_timeouts(Duration::from_secs(5), RECOVERY_TIMEOUT)
+            .with_timeouts(Duration::from_secs(5), TIMEOUT)
             .namespace_id()
             .await
             .expect("open");
         publish(&old, "v4", &new_cert, &new_key, &new_ca);
-        until("the old client to be rejected", RECOVERY_TIMEOUT, || async {
+        until("the old client to be rejected", || async {
             let rejected = first_client.namespace_id().await.err();
             rejected
                 .filter(|status| format!("{status:?}").contains("UnknownCA"))
