@@ -58,7 +58,7 @@ class Comparison:
     test_name: str
 
     @classmethod
-    def of(cls, test: pytest.Item) -> Self:
+    def of(cls, test: pytest.Function) -> Self:
         is_live = os.environ.get("BRISTLECONE_LIVE_TEMPORAL") == "1"
         if IS_NEWER or not is_recorded(test):
             source = Source.LIVE
@@ -148,13 +148,13 @@ def script_name(script: Script) -> str:
     return script.__name__.removeprefix("test_").replace("_", "-")
 
 
-def is_recorded(test: pytest.Item) -> bool:
+def is_recorded(test: pytest.Function) -> bool:
     """Whether the test is a script of the gate."""
     is_long = test.get_closest_marker("long") or test.get_closest_marker("newer")
     return "comparison" in test.fixturenames and not is_long
 
 
-def recording_path(test: pytest.Item) -> Path:
+def recording_path(test: pytest.Function) -> Path:
     name = test.name.removeprefix("test_").replace("[", "-").removesuffix("]")
     return RECORDINGS / test.path.stem.removeprefix("test_") / f"{name}.txt"
 

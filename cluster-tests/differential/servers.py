@@ -3,7 +3,7 @@
 Temporal is the CLI's development server, or the newer release's server if BRISTLECONE_TEMPORAL_SERVER has its path.
 """
 
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -43,7 +43,7 @@ class Servers:
 @contextmanager
 def start_servers(
     settings: dict[str, object], search_attributes: dict[str, str], directory: Path, *our_flags: str
-) -> Iterator[Servers]:
+) -> Generator[Servers]:
     http_port = free_port()
     flags = "--headless", "--ip=127.0.0.1", f"--http-port={http_port}", *development_flags(settings, search_attributes)
     with DevServer(*flags, *our_flags, directory=directory) as process, ExitStack() as stack:
