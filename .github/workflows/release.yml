@@ -135,7 +135,7 @@ jobs:
           sudo install -d /opt/release
           sudo tar --extract --strip-components=1 --directory /opt/release --file target/release-files/*.tar.gz
           sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" BRISTLECONE_BIN=/opt/release/bristlecone \
-            scripts/test --ci ${{ matrix.skips }} api_fuzz cluster faults restarts soak upgrades \
+            scripts/test --ci --long ${{ matrix.skips }} api_fuzz cluster faults restarts soak upgrades \
             python go oldest_sdk typescript java security one_node containers safeguards service standby
       - if: failure()
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0

@@ -524,7 +524,7 @@ def test_a_closed_run_has_a_group_while_its_callback_fails(cluster, page, screen
         server.shutdown()
 
 
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 @pytest.mark.timeout(7200)
 def test_the_page_loads_in_a_second_among_a_million_runs(cluster, page):
     namespace = cluster.create_namespace("large")

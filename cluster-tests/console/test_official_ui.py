@@ -16,7 +16,7 @@ from playwright.sync_api import expect
 
 from harness import ROOT, TIMEOUT, Process, eventually, free_port, is_listening
 
-pytestmark = pytest.mark.long(rotates=False)
+pytestmark = pytest.mark.long
 
 NAMESPACE = "official-ui"
 HOME = f"/namespaces/{NAMESPACE}"

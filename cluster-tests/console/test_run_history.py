@@ -88,7 +88,7 @@ def test_reads_events_when_the_server_sends_raw_histories(open_page, dev_server)
     expect(page.get_by_text("The run has no activities")).to_be_visible()
 
 
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 def test_50_000_events_and_large_payloads(page, cluster, client):
     """Prints the measurements; run it with `-s`. The large markers push the first events out of the page's cache."""
     small = [[c for n in range(330) for c in [*timer(f"{batch}-{n}"), marker("step", n)]] for batch in range(51)]

@@ -23,8 +23,7 @@ def pytest_configure():
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item):
     # These tests change mounts and network devices, and rely on the end of this process to end all others.
-    marker = item.get_closest_marker("long")
-    if marker and not marker.kwargs.get("rotates", True) and os.getpid() != 1:
+    if item.get_closest_marker("long") and os.getpid() != 1:
         pytest.fail("this test needs its own namespaces: run `scripts/test --long deploy machines`", pytrace=False)
 
 

@@ -104,7 +104,7 @@ def test_the_console_can_be_turned_off():
     assert "8233" not in render({"insecure": True, "console": {"enabled": False}})
 
 
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 def test_optional_objects_install_under_the_longest_name(namespace, tmp_path):
     release = "1.release-".ljust(53, "x")
     namespace.deploy(release, EVERYTHING)
@@ -159,7 +159,7 @@ def test_optional_objects_install_under_the_longest_name(namespace, tmp_path):
     assert "errors 0, warnings 0" in run(PROGRAM, "config", "validate", tmp_path / "dynamic.yaml")
 
 
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 def test_only_ports_that_authenticate_are_open_to_other_namespaces(namespace):
     def sources():
         rules = namespace.get("networkpolicies/bristlecone")["spec"]["ingress"]
@@ -174,7 +174,7 @@ def test_only_ports_that_authenticate_are_open_to_other_namespaces(namespace):
     assert sources() == {7233: None, 7234: servers, 7243: None, 8233: None, 9090: local}
 
 
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 def test_an_upgrade_first_checks_the_running_cluster_and_the_new_configuration(namespace):
     def blocked_by(job, values):
         """Returns the pod of the job for which an upgrade waits in vain."""
@@ -203,7 +203,7 @@ def test_an_upgrade_first_checks_the_running_cluster_and_the_new_configuration(n
     assert namespace.get("statefulsets/bristlecone")["spec"] == before
 
 
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 def test_upgrades_keep_secrets_and_scaling_keeps_the_pods(namespace, tmp_path):
     def secrets():
         return {name: namespace.secret(f"bristlecone-{name}") for name in ["admin-key", "join-token", "ca", "tls"]}

@@ -9,7 +9,7 @@ import pytest
 from harness import ROOT
 from support import documented_commands, run
 
-pytestmark = pytest.mark.long(rotates=False)
+pytestmark = pytest.mark.long
 
 WORKFLOW = """
 until bristlecone cluster members >/dev/null 2>&1; do sleep 0.2; done

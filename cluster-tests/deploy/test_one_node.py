@@ -18,7 +18,7 @@ from load import Greeting, Load
 from machines import PodmanMachine, VirtualMachine, copy_to_same_paths
 from support import DEPLOY, CommandFailed, documented_blocks, documented_commands, eventually, run
 
-pytestmark = [pytest.mark.long(rotates=False), pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
 PAGE = "start/one-node.md"
 # How each half of the page runs `bristlecone` on the first node.

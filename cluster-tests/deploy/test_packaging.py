@@ -16,7 +16,7 @@ from containers import Container
 from harness import PROGRAM, ROOT
 from support import DEPLOY, CommandFailed, eventually, run
 
-pytestmark = pytest.mark.long(rotates=False)
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

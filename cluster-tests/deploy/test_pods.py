@@ -17,7 +17,7 @@ from load import Load
 from release import QUICK
 from support import CommandFailed, documented_commands, eventually, run
 
-pytestmark = pytest.mark.long(rotates=False)
+pytestmark = pytest.mark.long
 
 
 def procedure(heading):

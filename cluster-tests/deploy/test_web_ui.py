@@ -17,7 +17,7 @@ from containers import GATEWAY, Image
 from control_plane import http_client
 from support import eventually, run
 
-pytestmark = pytest.mark.long(rotates=False)
+pytestmark = pytest.mark.long
 
 ISSUER = f"http://{GATEWAY}:8000"
 SINGLE_NODE = {"replicas": 1, "bootstrap": {"expect": 1, "replicationFactor": 1}}

@@ -3,16 +3,13 @@
 A test's tier is `quick` or `long` if it has that marker, and otherwise `ci`. Environment variables:
 
 - BRISTLECONE_TIERS: the tiers to run, separated by commas. The default is all.
-- BRISTLECONE_SHARE=K/N: also run the Kth of N shares of the `long` tests, except those with `rotates=False`.
 - BRISTLECONE_TEST_RECORDS: a file to which a line is appended for each test. Its fields, separated by tabs, are the
   outcome (passed, failed or skipped), the part in BRISTLECONE_TEST_PART, the node id, and a reason.
 """
 
 import inspect
 import os
-import re
 import time
-import zlib
 
 import pytest
 
@@ -31,10 +28,10 @@ _reports = []
 
 
 def pytest_collection_modifyitems(config, items):
-    tiers, share = _selected_tiers(), _selected_share()
-    left_out = [item for item in items if not _is_selected(item, tiers, share)]
+    tiers = _selected_tiers()
+    left_out = [item for item in items if not _is_selected(item, tiers)]
     config.hook.pytest_deselected(items=left_out)
-    items[:] = [item for item in items if _is_selected(item, tiers, share)]
+    items[:] = [item for item in items if _is_selected(item, tiers)]
 
 
 def pytest_collectreport(report):
@@ -82,35 +79,20 @@ def _selected_tiers():
     return tiers
 
 
-def _selected_share():
-    if not (text := os.environ.get("BRISTLECONE_SHARE")):
-        return None
-    match = re.fullmatch(r"(\d+)/(\d+)", text)
-    if not match or not 1 <= int(match[1]) <= int(match[2]):
-        raise pytest.UsageError("BRISTLECONE_SHARE must be K/N, with K from 1 to N")
-    return int(match[1]), int(match[2])
-
-
 def _tier(item):
     if any(item.get_closest_marker(name) for name in ("long", "newer", "older")):
         return "long"
     return "quick" if item.get_closest_marker("quick") else "ci"
 
 
-def _is_selected(item, tiers, share):
+def _is_selected(item, tiers):
     if item.get_closest_marker("not_newer") and NEWER_SERVER:
         return False
     if item.get_closest_marker("newer"):
         return "long" in tiers and bool(NEWER_SERVER)
     if item.get_closest_marker("older"):
         return "long" in tiers and bool(OLDER_SERVERS)
-    if _tier(item) in tiers:
-        return True
-    marker = item.get_closest_marker("long")
-    if not (share and marker and marker.kwargs.get("rotates", True)):
-        return False
-    number, count = share
-    return zlib.crc32(item.nodeid.encode()) % count == number - 1
+    return _tier(item) in tiers
 
 
 def _record_reports(reports):

@@ -131,7 +131,7 @@ async def test_only_recently_closed_runs_move_until_more_are_asked_for(temporal,
     assert await ids_of(new) == ["early", "late", "open"]
 
 
-@pytest.mark.parametrize("count", [3, pytest.param(1_100, marks=pytest.mark.long(rotates=False))])
+@pytest.mark.parametrize("count", [3, pytest.param(1_100, marks=pytest.mark.long)])
 async def test_a_refused_run_keeps_no_other_from_being_started_or_copied(temporal, sides, count):
     old, new, migrate = sides
     bad = await old.start("order")

@@ -185,7 +185,7 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
         await schedule.delete()
 
 
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 async def test_namespaces_return_to_the_temporal_they_came_from_although_its_caches_are_slow(cluster):
     def delete_original(name):
         temporal.temporal("operator", "namespace", "delete", "-n", name, "--yes")
@@ -507,7 +507,7 @@ async def test_temporal_must_accept_imports(cluster):
     assert "enableGlobalNamespace" in output
 
 
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 async def test_an_export_survives_a_restart_of_all_nodes_in_each_long_phase(three_nodes, temporal):
     cluster = three_nodes
     name = cluster.create_namespace("orders")

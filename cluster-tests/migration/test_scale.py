@@ -88,7 +88,7 @@ async def wait_for(cluster, namespace, check):
     return await until(checked, "the migration", seconds=STEP_TIMEOUT, interval=STATUS_INTERVAL, retry_on=())
 
 
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 async def test_many_open_workflows_move_while_another_namespace_is_served():
     earlier = set(cpu_seconds())
     with temporal_server(accepts_imports=False, settings=DEFAULT_LIMITS) as temporal:

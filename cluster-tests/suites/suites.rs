@@ -16,7 +16,7 @@ mod python {
         run(&mut pytest("sdk/python", "ci"));
     }
 
-    #[tier(long, in_memory, slow, no_rotation, needs(python_packages, temporal_cli))]
+    #[tier(long, in_memory, slow, needs(python_packages, temporal_cli))]
     fn long() {
         run(&mut pytest("sdk/python", "long"));
     }
@@ -39,7 +39,7 @@ mod benchmarks {
         run(&mut pytest("bench", "ci"));
     }
 
-    #[tier(long, in_memory, slow, no_rotation, needs(go_sdk, python_packages))]
+    #[tier(long, in_memory, slow, needs(go_sdk, python_packages))]
     fn long() {
         run(&mut pytest("bench", "long"));
     }
@@ -53,12 +53,7 @@ mod oldest_sdk {
         run(&mut pytest("programs/test_oldest_sdk.py", "ci"));
     }
 
-    #[tier(
-        long,
-        in_memory,
-        no_rotation,
-        needs(older_temporal, oldest_go_sdk, python_packages, temporal_cli)
-    )]
+    #[tier(long, in_memory, needs(older_temporal, oldest_go_sdk, python_packages, temporal_cli))]
     fn older_temporal() {
         run(&mut pytest("programs/test_oldest_sdk.py", "long"));
     }
@@ -72,7 +67,7 @@ mod typescript {
         run(&mut pytest("programs/test_typescript.py", "ci"));
     }
 
-    #[tier(long, in_memory, no_rotation, needs(python_sdk, typescript_sdk))]
+    #[tier(long, in_memory, needs(python_sdk, typescript_sdk))]
     fn long() {
         run(&mut pytest("programs/test_typescript.py", "long"));
     }
@@ -86,7 +81,7 @@ mod java {
         run(&mut pytest("programs/test_java.py", "ci"));
     }
 
-    #[tier(long, in_memory, no_rotation, needs(java_sdk, python_sdk))]
+    #[tier(long, in_memory, needs(java_sdk, python_sdk))]
     fn long() {
         run(&mut pytest("programs/test_java.py", "long"));
     }
@@ -95,7 +90,7 @@ mod java {
 mod rust {
     use super::*;
 
-    #[tier(long, in_memory, no_rotation, needs(python_sdk, rust_sdk))]
+    #[tier(long, in_memory, needs(python_sdk, rust_sdk))]
     fn long() {
         run(&mut pytest("programs/test_rust.py", "long"));
     }
@@ -163,7 +158,7 @@ mod upgrades {
         run(&mut pytest("upgrades", "ci"));
     }
 
-    #[tier(long, in_memory, slow, no_rotation, needs(baseline, python_sdk))]
+    #[tier(long, in_memory, slow, needs(baseline, python_sdk))]
     fn long() {
         run(&mut pytest("upgrades", "long"));
     }
@@ -186,7 +181,7 @@ mod aged {
         run(&mut pytest("aged", "ci"));
     }
 
-    #[tier(long, in_memory, slow, no_rotation, needs(python_sdk))]
+    #[tier(long, in_memory, slow, needs(python_sdk))]
     fn long() {
         run(&mut pytest("aged", "long"));
     }
@@ -195,20 +190,21 @@ mod aged {
 mod differential {
     use super::*;
 
-    #[tier(ci, in_memory, slow, needs(python_packages, temporal_cli))]
+    #[tier(ci, in_memory, slow, needs(python_packages))]
     fn ci() {
         run(&mut pytest("differential", "ci"));
     }
 
-    #[tier(
-        long,
-        in_memory,
-        slow,
-        no_rotation,
-        needs(newer_temporal, python_packages, temporal_cli)
-    )]
+    #[tier(long, in_memory, slow, needs(python_packages, temporal_cli))]
+    fn live() {
+        run(pytest("differential", "ci,long").env("BRISTLECONE_LIVE_TEMPORAL", "1"));
+    }
+
+    #[tier(long, in_memory, slow, needs(newer_temporal, python_packages, temporal_cli))]
     fn newer_temporal() {
-        run(with_newer_temporal(&mut pytest("differential", "ci,long")));
+        run(with_newer_temporal(
+            pytest("differential", "ci,long").env("BRISTLECONE_LIVE_TEMPORAL", "1"),
+        ));
     }
 }
 
@@ -226,13 +222,7 @@ mod migration {
         run(&mut pytest("migration/test_drill.py", "ci"));
     }
 
-    #[tier(
-        long,
-        in_memory,
-        slow,
-        no_rotation,
-        needs(chromium, go_sdk, nginx, python_packages, temporal_cli)
-    )]
+    #[tier(long, in_memory, slow, needs(chromium, go_sdk, nginx, python_packages, temporal_cli))]
     fn long() {
         run(pytest("migration", "long").args(["-m", "not older"]));
     }
@@ -241,7 +231,6 @@ mod migration {
         long,
         in_memory,
         slow,
-        no_rotation,
         needs(chromium, go_sdk, newer_temporal, nginx, postgres, python_packages, temporal_cli)
     )]
     fn newer_temporal() {
@@ -250,13 +239,7 @@ mod migration {
         ));
     }
 
-    #[tier(
-        long,
-        in_memory,
-        slow,
-        no_rotation,
-        needs(go_sdk, older_temporal, python_packages, temporal_cli)
-    )]
+    #[tier(long, in_memory, slow, needs(go_sdk, older_temporal, python_packages, temporal_cli))]
     fn older_temporal() {
         run(pytest("migration", "long").args(["-m", "older"]));
     }
@@ -270,7 +253,7 @@ mod rules {
         run(&mut pytest("rules", "ci"));
     }
 
-    #[tier(long, in_memory, slow, no_rotation, needs(python_packages, temporal_cli))]
+    #[tier(long, in_memory, slow, needs(python_packages, temporal_cli))]
     fn long() {
         run(&mut pytest("rules", "long"));
     }
@@ -284,13 +267,7 @@ mod console {
         run(&mut pytest("console", "ci"));
     }
 
-    #[tier(
-        long,
-        in_memory,
-        slow,
-        no_rotation,
-        needs(chromium, oidc_provider, python_packages, web_ui)
-    )]
+    #[tier(long, in_memory, slow, needs(chromium, oidc_provider, python_packages, web_ui))]
     fn long() {
         run(&mut pytest("console", "long"));
     }
@@ -304,7 +281,7 @@ mod monitoring {
         run(&mut pytest("monitoring", "ci"));
     }
 
-    #[tier(long, in_memory, slow, no_rotation, needs(prometheus, python_packages))]
+    #[tier(long, in_memory, slow, needs(prometheus, python_packages))]
     fn long() {
         run(&mut pytest("monitoring", "long"));
     }
@@ -323,7 +300,6 @@ mod deploy {
         alone,
         in_memory,
         slow,
-        no_rotation,
         needs(
             debian_root,
             kubelet,
@@ -350,7 +326,6 @@ mod machines {
         alone,
         in_memory,
         slow,
-        no_rotation,
         needs(podman, python_packages, root, temporal_cli, virtual_machines)
     )]
     fn long() {
@@ -361,7 +336,7 @@ mod machines {
 mod arm {
     use super::*;
 
-    #[tier(long, alone, slow, no_rotation, needs(arm_toolchain, python_sdk))]
+    #[tier(long, alone, slow, needs(arm_toolchain, python_sdk))]
     fn long() {
         run(&mut pytest("programs/test_arm.py", "long"));
     }
@@ -370,14 +345,9 @@ mod arm {
 mod check {
     use super::*;
 
-    #[tier(ci, background, needs(linters, python_packages, tsc))]
+    #[tier(ci, background, needs(linters))]
     fn sources() {
         run(in_repository("scripts/check").arg("sources"));
-    }
-
-    #[tier(ci, background)]
-    fn code_size() {
-        run(in_repository("scripts/check").arg("code-size"));
     }
 
     #[tier(ci, background, slow)]
@@ -385,7 +355,7 @@ mod check {
         run(in_repository("scripts/check").arg("clippy"));
     }
 
-    #[tier(long, background, no_rotation)]
+    #[tier(long, background)]
     fn api_docs() {
         run(in_repository("scripts/check").arg("api-docs"));
     }
@@ -401,13 +371,11 @@ fn pytest(path: &str, tiers: &str) -> Command {
         .env("PYTHONPATH", "cluster-tests")
         .env("BRISTLECONE_TIERS", tiers);
     // The arguments of `scripts/test`, such as `python/test_search`.
-    let part = variable("BRISTLECONE_TEST_PART");
-    let parts = variable("BRISTLECONE_TEST_PARTS");
-    if let Some(filter) = parts
-        .lines()
-        .find_map(|argument| argument.strip_prefix(&part)?.strip_prefix('/'))
-    {
-        command.args(["-k", filter]);
+    let prefix = variable("BRISTLECONE_TEST_PART") + "/";
+    let lines = variable("BRISTLECONE_TEST_FILTERS");
+    let filters: Vec<&str> = lines.lines().filter_map(|line| line.strip_prefix(&prefix)).collect();
+    if filters != [""] {
+        command.args(["-k", &filters.join(" or ")]);
     }
     command
 }

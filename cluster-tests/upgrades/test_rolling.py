@@ -38,7 +38,7 @@ CONNECTION_CODES = (RPCStatusCode.UNKNOWN, RPCStatusCode.CANCELLED)
 SLOW_POLL = 0.3
 
 
-@pytest.mark.long(rotates=False)
+@pytest.mark.long
 async def test_three_nodes_and_a_standby_are_upgraded_rolled_back_and_finalized(tmp_path):
     old, new, new_level = versions()
     bucket = (tmp_path / "backups").as_uri()

@@ -2,8 +2,7 @@
 //!
 //! The methods of `prost::Message` are generic over the buffer. Each crate that calls such a method compiles the codecs
 //! of the message and of everything that it contains, and does so again for each type of buffer. [`Message`] has the
-//! same methods without type parameters, so use it instead. `cargo xtask code-size` finds codecs that are compiled more
-//! than once.
+//! same methods without type parameters, so use it instead.
 
 use bytes::{Buf, Bytes};
 pub use prost::DecodeError;

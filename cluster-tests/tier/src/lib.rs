@@ -9,7 +9,7 @@ use syn::{Error, Ident, ItemFn, Meta, Token, parse_macro_input};
 
 const TIERS: [&str; 3] = ["quick", "ci", "long"];
 const CLASSES: [&str; 3] = ["idle", "alone", "background"];
-const FLAGS: [&str; 3] = ["in_memory", "slow", "no_rotation"];
+const FLAGS: [&str; 2] = ["in_memory", "slow"];
 /// Has a function `need_WORD` for each word that `needs(…)` may list.
 const NEEDS: [&str; 2] = [
     include_str!("../../../scripts/needs.sh"),
@@ -30,8 +30,8 @@ const NEEDS: [&str; 2] = [
 /// # Tier
 /// The first word.
 /// - `quick`: run by `scripts/test`.
-/// - `ci`: run by `scripts/test --ci`.
-/// - `long`: run by `scripts/test --long`. CI runs a rotating share of these tests, in their short form.
+/// - `ci`: run by `scripts/test --ci`. With the quick tier it forms the gate, so it must be cheap and repeatable.
+/// - `long`: run by `scripts/test --long`, with a new seed each time.
 ///
 /// # Class
 /// At most one. Without a class, a test takes about one core.
@@ -43,7 +43,6 @@ const NEEDS: [&str; 2] = [
 /// - `in_memory`: requires leaders to stay in place. It keeps its data in memory if possible, because on a shared disk
 ///   one slow fsync can cost a leader its lease.
 /// - `slow`: takes more than about 30 s, so it is started first.
-/// - `no_rotation`: a `long` test that CI never runs, because its short form takes more than about 90 s.
 /// - `current_thread`: an async test gets Tokio's current-thread runtime instead of the multi-threaded one. This flag
 ///   is not part of the name.
 ///
@@ -97,9 +96,6 @@ impl Declaration {
         }
         if options.iter().filter(|option| CLASSES.contains(option)).count() > 1 {
             return Err(invalid("a test has at most one class"));
-        }
-        if options.contains(&"no_rotation") && tier != "long" {
-            return Err(invalid("`no_rotation` applies only to the tier `long`"));
         }
         let is_current_thread = options.contains(&"current_thread");
         if is_current_thread && function.sig.asyncness.is_none() {

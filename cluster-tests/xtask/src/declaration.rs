@@ -34,8 +34,6 @@ pub struct Test {
     pub tier: Tier,
     pub class: Class,
     pub is_in_memory: bool,
-    /// Whether this is a long test that CI runs when it is the turn of its share.
-    pub rotates: bool,
     pub needs: Vec<String>,
 }
 
@@ -67,7 +65,6 @@ impl Test {
             tier,
             class: Class::Busy,
             is_in_memory: false,
-            rotates: tier == Tier::Long,
             needs: Vec::new(),
         };
         for word in words {
@@ -76,7 +73,6 @@ impl Test {
                 "alone" => test.class = Class::Alone,
                 "background" => test.class = Class::Background,
                 "in_memory" => test.is_in_memory = true,
-                "no_rotation" => test.rotates = false,
                 // Only nextest's configuration uses this word.
                 "slow" => {}
                 _ => match word.strip_prefix("needs_") {
@@ -95,7 +91,7 @@ mod tests {
 
     #[test]
     fn reads_every_word() {
-        let path = "disks::hang::tier_long::alone::in_memory::slow::no_rotation::needs_go_sdk::needs_root";
+        let path = "disks::hang::tier_long::alone::in_memory::slow::needs_go_sdk::needs_root";
         let expected = Test {
             name: "faults/disks::hang".into(),
             path: path.into(),
@@ -103,7 +99,6 @@ mod tests {
             tier: Tier::Long,
             class: Class::Alone,
             is_in_memory: true,
-            rotates: false,
             needs: vec!["go_sdk".into(), "root".into()],
         };
         assert_eq!(Test::parse("faults", path).unwrap(), Some(expected));

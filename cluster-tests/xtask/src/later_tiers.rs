@@ -14,6 +14,7 @@ use crate::cargo;
 use crate::declaration::{Class, Test};
 use crate::parts::{self, Kind, SUITES_PROGRAM};
 use crate::records::{Outcome, Records};
+use crate::repeat;
 use crate::run::{Run, concurrently};
 use crate::workspace::{Workspace, text_of};
 use crate::wrapper;
@@ -31,17 +32,24 @@ pub fn run(run: &mut Run) -> Result<()> {
 
     run.announce("building the server, and installing what the tests need");
     prepare(run, &mut tests)?;
+    let profile = install_wrapper(run)?;
 
     run.announce(&format!("running {} tests and suites", tests.len()));
-    run_tests(run, &tests)?;
-    fail_unrecorded(&run.records, &tests)
+    repeat::rounds(run.options.repeat, &run.records, || {
+        let earlier_records = run.records.outcomes()?.len();
+        run_tests(run, profile, &tests)?;
+        fail_unrecorded(&run.records, earlier_records, &tests)
+    })
 }
 
 fn cargo_targets(run: &Run) -> Vec<&'static str> {
     let mut programs = BTreeSet::new();
-    for part in parts::ALL.iter().filter(|part| run.selection.has_part(part.name)) {
+    for part in parts::ALL {
+        if run.selection.filters_of(part.name).is_empty() {
+            continue;
+        }
         programs.extend(match part.kind {
-            Kind::QuickOnly => None,
+            Kind::QuickOnly | Kind::Seeded => None,
             Kind::Program => Some(part.name),
             Kind::Python | Kind::Checks => Some(SUITES_PROGRAM),
         });
@@ -139,7 +147,8 @@ fn skip_unmet(records: &Records, tests: &mut Vec<Test>, mut meet: impl FnMut(&st
     Ok(())
 }
 
-fn run_tests(run: &mut Run, tests: &[Test]) -> Result<()> {
+/// Sets the variables that the wrapper and the suites read, and returns nextest's profile.
+fn install_wrapper(run: &mut Run) -> Result<&'static str> {
     let can_isolate = run.workspace.need("network_namespaces").is_ok();
     // These are profiles of `.config/nextest.toml`.
     let profile = if run.options.verbose {
@@ -151,7 +160,6 @@ fn run_tests(run: &mut Run, tests: &[Test]) -> Result<()> {
     } else {
         "default"
     };
-    let background_profile = if run.options.verbose { "verbose" } else { "background" };
 
     let settings = wrapper::Settings {
         can_isolate,
@@ -159,13 +167,19 @@ fn run_tests(run: &mut Run, tests: &[Test]) -> Result<()> {
         is_verbose: run.options.verbose,
     };
     settings.install(&mut run.workspace, &run.own_program)?;
-    // One line for each part, because a filter for pytest may contain spaces.
-    let parts: Vec<String> = run.selection.parts.iter().map(ToString::to_string).collect();
-    run.workspace.set("BRISTLECONE_TEST_PARTS", parts.join("\n"));
-    if let Some(share) = run.selection.rotation {
-        run.workspace.set("BRISTLECONE_SHARE", share.to_string());
-    }
 
+    // One line for each filter, because a filter for pytest may contain spaces.
+    let mut lines = Vec::new();
+    for part in parts::ALL {
+        let filters = run.selection.filters_of(part.name);
+        lines.extend(filters.iter().map(|filter| format!("{}/{filter}", part.name)));
+    }
+    run.workspace.set("BRISTLECONE_TEST_FILTERS", lines.join("\n"));
+    Ok(profile)
+}
+
+fn run_tests(run: &Run, profile: &str, tests: &[Test]) -> Result<()> {
+    let background_profile = if run.options.verbose { "verbose" } else { "background" };
     let (background, foreground): (Vec<_>, Vec<_>) = tests.iter().partition(|test| test.class == Class::Background);
     concurrently(
         || run_queue(run, background_profile, 19, &background),
@@ -194,7 +208,7 @@ fn run_queue(run: &Run, profile: &str, niceness: u8, tests: &[&Test]) -> Result<
 
 fn nextest(run: &Run, action: &str, niceness: u8) -> Command {
     let mut command = run.workspace.command("nice");
-    command.args(["-n", &niceness.to_string(), "cargo-nextest", "nextest", action]);
+    command.args(["-n", &run.niceness(niceness), "cargo-nextest", "nextest", action]);
     command
         .arg("--binaries-metadata")
         .arg(run.records.logs.join("binaries.json"));
@@ -205,8 +219,9 @@ fn nextest(run: &Run, action: &str, niceness: u8) -> Command {
 }
 
 /// Nextest kills a test that hangs, together with the wrapper that would have recorded it.
-fn fail_unrecorded(records: &Records, tests: &[Test]) -> Result<()> {
-    let recorded: BTreeSet<String> = records.outcomes()?.into_iter().map(|record| record.name).collect();
+fn fail_unrecorded(records: &Records, earlier_records: usize, tests: &[Test]) -> Result<()> {
+    let outcomes = records.outcomes()?.into_iter().skip(earlier_records);
+    let recorded: BTreeSet<String> = outcomes.map(|record| record.name).collect();
     for test in tests.iter().filter(|test| !recorded.contains(&test.name)) {
         records.add(Outcome::Failed, test.part.name, &test.name, "it did not finish")?;
     }
@@ -232,7 +247,7 @@ mod tests {
         skip_unmet(&records, &mut tests, |need| need == "nginx").unwrap();
         assert_eq!(tests.len(), 2);
         records.add(Outcome::Passed, "faults", "faults/passes", "").unwrap();
-        fail_unrecorded(&records, &tests).unwrap();
+        fail_unrecorded(&records, 1, &tests).unwrap();
 
         let outcomes = records.outcomes().unwrap();
         let outcomes: Vec<_> = outcomes

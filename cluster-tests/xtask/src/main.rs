@@ -6,15 +6,18 @@
 //! because the scripts for releases and benchmarks use them too.
 //!
 //! # Contract
-//! Every selected test is recorded as passed, failed or skipped. A test that did not run is never reported as passed.
+//! Every selected test is recorded as passed, failed or skipped. A test that did not run is never reported as passed,
+//! and one that failed is never run again. Without the long tier, the same arguments run the same tests with the same
+//! seed.
 
+mod areas;
 mod cargo;
-mod code_size;
 mod declaration;
 mod later_tiers;
 mod parts;
 mod quick_tier;
 mod records;
+mod repeat;
 mod report;
 mod run;
 mod selection;
@@ -41,14 +44,8 @@ enum Task {
     /// Without a flag, this runs the quick tier: the unit tests, two simulation seeds, and a real SDK on three real
     /// nodes. It needs no root. With a PART, it also runs that part's tests of the second tier. The output of each test
     /// is kept in target/test-logs.
-    #[command(after_help = parts::help())]
+    #[command(after_help = format!("{}\n\n{}", parts::help(), areas::help()))]
     Test(run::Options),
-    /// Check that the quick build compiles no large function twice, and that no crate has grown by over a tenth.
-    CodeSize {
-        /// Record the present sizes as the new baseline.
-        #[arg(long)]
-        accept: bool,
-    },
     /// Print the source directory of a dependency.
     SourceOf {
         /// The name of the package.
@@ -77,7 +74,6 @@ fn main() -> ExitCode {
 fn perform(task: Task) -> Result<()> {
     match task {
         Task::Test(options) => test(options),
-        Task::CodeSize { accept } => code_size::check(Workspace::find()?, accept),
         Task::SourceOf { package } => {
             println!("{}", cargo::source_of(&Workspace::find()?, &package)?.display());
             Ok(())
@@ -87,12 +83,11 @@ fn perform(task: Task) -> Result<()> {
 }
 
 fn test(options: run::Options) -> Result<()> {
-    let workspace = Workspace::find()?;
-    let selection = Selection::new(&options.selection, workspace.commit_number())?;
-    let mut run = Run::begin(workspace, options, selection)?;
+    let selection = Selection::new(&options.selection);
+    let mut run = Run::begin(Workspace::find()?, options, selection)?;
 
     // The quick tier is not divided among machines.
-    if run.selection.has_tier(Tier::Quick) && run.selection.shard.number == 1 {
+    if run.selection.shard.number == 1 {
         quick_tier::run(&run)?;
     }
     if run.selection.has_tier(Tier::Ci) || run.selection.has_tier(Tier::Long) {

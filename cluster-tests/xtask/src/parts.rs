@@ -13,6 +13,8 @@ pub struct Part {
 pub enum Kind {
     /// It has only tests of the quick tier.
     QuickOnly,
+    /// It has only tests of the quick tier, which the long tier repeats with its own seed.
+    Seeded,
     /// In the Rust test program with the part's name.
     Program,
     /// In Python suites, which the part's module in `cluster-tests/suites` runs.
@@ -26,9 +28,9 @@ pub const SUITES_PROGRAM: &str = "suites";
 
 #[rustfmt::skip]
 pub const ALL: &[Part] = &[
-    part("unit", Kind::QuickOnly, "the unit tests of all crates, and the scripts and properties of the state machine"),
+    part("unit", Kind::Seeded, "the unit tests of all crates, and the scripts and properties of the state machine"),
     part("tidy", Kind::QuickOnly, "repository rules: layering, idioms, file sizes, documentation links"),
-    part("fuzz", Kind::QuickOnly, "mutated bytes for every decoder (scripts/fuzz runs it for longer)"),
+    part("fuzz", Kind::Seeded, "mutated bytes for every decoder (scripts/fuzz runs it for longer)"),
     part("journey", Kind::QuickOnly, "the Python SDK through a failover, a join, TLS, a restore; the JSON output"),
     part("sim", Kind::Program, "deterministic simulation of whole clusters, and its detection of planted bugs"),
     part("api_fuzz", Kind::Program, "requests generated from the API's descriptors, against three nodes"),
@@ -60,7 +62,7 @@ pub const ALL: &[Part] = &[
     part("deploy", Kind::Python, "the Helm chart, also on kubelets; the packages, image, compose file and service"),
     part("machines", Kind::Python, "from one node to three, under Podman and on virtual machines with systemd"),
     part("arm", Kind::Python, "a release that is cross-built for Arm, under qemu-user, also with 64 KiB pages"),
-    part("check", Kind::Checks, "formatting, lints, the book, the dependency policy, the size of the code, API docs"),
+    part("check", Kind::Checks, "formatting, lints, the book, the dependency policy, API docs"),
 ];
 
 const fn part(name: &'static str, kind: Kind, description: &'static str) -> Part {

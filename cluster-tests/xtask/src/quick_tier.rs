@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 
 use crate::cargo::{self, Artifact};
 use crate::records::Outcome;
+use crate::repeat;
 use crate::run::{Run, concurrently};
 
 /// The test programs that are parts of their own. All others belong to the part `unit`.
@@ -23,7 +24,7 @@ pub fn run(run: &Run) -> Result<()> {
 
     run.announce("building the quick tier");
     let install_sdk = || {
-        if run.selection.has_part(JOURNEY) {
+        if has_part(run, JOURNEY) {
             // Installing mostly waits for the network. If it fails, the journey tries again and reports the failure.
             run.workspace.clone().need("python_sdk").ok();
         }
@@ -34,24 +35,30 @@ pub fn run(run: &Run) -> Result<()> {
 
     run.announce("running the quick tier");
     // The journey mostly waits for its nodes, and the other tests run beside it at a lower priority.
-    concurrently(
-        || run_journey(run),
-        || programs.iter().try_for_each(|program| run_program(run, program)),
-    )
+    repeat::rounds(run.options.repeat, &run.records, || {
+        concurrently(
+            || run_journey(run),
+            || programs.iter().try_for_each(|program| run_program(run, program)),
+        )
+    })
+}
+
+fn has_part(run: &Run, part: &str) -> bool {
+    !run.selection.quick_filters_of(part).is_empty()
 }
 
 fn cargo_targets(run: &Run) -> Vec<&'static str> {
     let mut targets = Vec::new();
-    if run.selection.has_part("unit") {
+    if has_part(run, "unit") {
         targets.push("--tests");
     } else {
         for program in NAMED_PROGRAMS {
-            if run.selection.has_part(program) {
+            if has_part(run, program) {
                 targets.extend(["--test", program]);
             }
         }
     }
-    if run.selection.has_part(JOURNEY) {
+    if has_part(run, JOURNEY) {
         targets.extend(["--bin", "bristlecone"]);
     }
     targets
@@ -60,14 +67,17 @@ fn cargo_targets(run: &Run) -> Vec<&'static str> {
 fn run_program(run: &Run, program: &Artifact) -> Result<()> {
     let name = program.name.as_str();
     let part = if NAMED_PROGRAMS.contains(&name) { name } else { "unit" };
-    let Some(filter) = run.selection.filter_of(part) else {
+    let filters = run.selection.quick_filters_of(part);
+    if filters.is_empty() {
         return Ok(());
-    };
+    }
 
     let mut command = run.workspace.command("nice");
     command
+        .args(["-n", &run.niceness(10)])
         .arg(&program.path)
-        .args(["--skip", "::tier_ci", "--skip", "::tier_long", filter]);
+        .args(["--skip", "::tier_ci", "--skip", "::tier_long"])
+        .args(&filters);
     if name == "fuzz" {
         // The fuzzers count the allocations of the whole process.
         command.arg("--test-threads=1");
@@ -78,7 +88,7 @@ fn run_program(run: &Run, program: &Artifact) -> Result<()> {
     let passed_tests = match count_passed(&run.records.read_log(name)?) {
         Some(count) => count,
         // A program with its own `main` is a single test, which ignores the filter.
-        None => usize::from(has_passed && name.contains(filter)),
+        None => usize::from(has_passed && filters.iter().any(|filter| name.contains(filter))),
     };
     for _ in 0..passed_tests {
         run.records.add(Outcome::Passed, part, name, "")?;
@@ -101,9 +111,10 @@ fn count_passed(output: &str) -> Option<usize> {
 }
 
 fn run_journey(run: &Run) -> Result<()> {
-    let Some(filter) = run.selection.filter_of(JOURNEY) else {
+    let filters = run.selection.quick_filters_of(JOURNEY);
+    if filters.is_empty() {
         return Ok(());
-    };
+    }
     let mut workspace = run.workspace.clone();
     if workspace.need("python_sdk").is_err() {
         return run.records.add(
@@ -127,7 +138,7 @@ fn run_journey(run: &Run) -> Result<()> {
             "cluster-tests/programs/test_journey.py",
             "cluster-tests/programs/test_json_output.py",
             "-k",
-            filter,
+            &filters.join(" or "),
         ])
         .env("BRISTLECONE_BIN", workspace.target.join("debug/bristlecone"))
         .env("BRISTLECONE_TEST_PART", JOURNEY)

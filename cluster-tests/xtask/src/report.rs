@@ -3,8 +3,9 @@
 use anyhow::{Result, ensure};
 
 use crate::declaration::Tier;
+use crate::parts::Kind;
 use crate::records::{Outcome, Record};
-use crate::run::Run;
+use crate::run::{Run, SEED_VARIABLE};
 use crate::selection::Selection;
 
 const COSTLIEST_SHOWN: usize = 20;
@@ -33,12 +34,13 @@ pub fn finish(run: &Run) -> Result<()> {
 
     let totals = [Outcome::Passed, Outcome::Failed, Outcome::Skipped]
         .map(|outcome| format!("{} {}", with_outcome(&records, outcome).len(), outcome.word()));
-    eprintln!("\ntook {}\n{}", run.elapsed(), totals.join(", "));
+    eprintln!("\ntook {}, with {SEED_VARIABLE}={}", run.elapsed(), run.seed);
+    eprintln!("{}", totals.join(", "));
     print_omitted_tiers(&run.selection);
 
     check_passed(&records)?;
     if run.options.no_skips {
-        check_no_skips(&records, run.options.except.as_deref())?;
+        check_no_skips(&records)?;
     }
     Ok(())
 }
@@ -51,7 +53,13 @@ fn unmatched_parts(selection: &Selection, records: &[Record]) -> Vec<Record> {
     }
     let mut failures = Vec::new();
     for named in &selection.parts {
-        if !records.iter().any(|record| record.part == named.part.name) {
+        // Only the later tiers' Rust tests are recorded under the name that a filter is matched against.
+        let has_own_name = matches!(named.part.kind, Kind::Program | Kind::Checks);
+        let is_match = |record: &Record| {
+            record.part == named.part.name
+                && (!has_own_name || record.name == record.part || record.name.contains(&named.filter))
+        };
+        if !records.iter().any(is_match) {
             failures.push(Record {
                 outcome: Outcome::Failed,
                 part: named.part.name.into(),
@@ -69,15 +77,9 @@ fn check_passed(records: &[Record]) -> Result<()> {
     Ok(())
 }
 
-fn check_no_skips(records: &[Record], optional_need: Option<&str>) -> Result<()> {
-    let allowed_reason = optional_need.map(|need| format!("needs {need}"));
-    for skipped in with_outcome(records, Outcome::Skipped) {
-        ensure!(
-            allowed_reason.as_ref() == Some(&skipped.reason),
-            "{} was skipped, and --no-skips was given",
-            skipped.name
-        );
-    }
+fn check_no_skips(records: &[Record]) -> Result<()> {
+    let skipped = with_outcome(records, Outcome::Skipped);
+    ensure!(skipped.is_empty(), "tests were skipped, and --no-skips was given");
     Ok(())
 }
 
@@ -139,9 +141,7 @@ fn print_omitted_tiers(selection: &Selection) {
     if !selection.has_tier(Tier::Ci) {
         eprintln!("not run: the second tier (scripts/test --ci)");
     }
-    if let Some(share) = selection.rotation {
-        eprintln!("not run: the long tier, except its share {share} (scripts/test --long)");
-    } else if !selection.has_tier(Tier::Long) {
+    if !selection.has_tier(Tier::Long) {
         eprintln!("not run: the long tier (scripts/test --long)");
     }
 }
@@ -163,20 +163,25 @@ mod tests {
     }
 
     #[test]
-    fn only_the_excepted_need_excuses_a_skip() {
-        let skipped = records(&["skipped\tfaults\ta\tneeds cgroups"]);
-        assert!(check_no_skips(&skipped, Some("cgroups")).is_ok());
-        assert!(check_no_skips(&skipped, Some("root")).is_err());
-        assert!(check_no_skips(&skipped, None).is_err());
-        assert!(check_no_skips(&records(&["skipped\tpython\ta\t"]), None).is_err());
+    fn a_skipped_test_fails_a_run_without_skips() {
+        assert!(check_no_skips(&records(&["passed\tfaults\ta\t"])).is_ok());
+        assert!(check_no_skips(&records(&["skipped\tfaults\ta\tneeds cgroups"])).is_err());
     }
 
     #[test]
     fn a_filter_that_matches_nothing_is_a_failure() {
-        let selection = selection("unit python/test_serach", 0).unwrap();
+        let selection = selection("unit python/test_serach").unwrap();
         let failures = unmatched_parts(&selection, &records(&["passed\tunit\ta\t"]));
         assert_eq!(failures.len(), 1);
         assert_eq!(failures[0].name, "python/test_serach");
+    }
+
+    #[test]
+    fn each_filter_of_a_part_must_match() {
+        let selection = selection("cluster/dns:: cluster/tsl::").unwrap();
+        let failures = unmatched_parts(&selection, &records(&["passed\tcluster\tcluster/dns::a\t"]));
+        assert_eq!(failures.len(), 1);
+        assert_eq!(failures[0].name, "cluster/tsl::");
     }
 
     #[test]

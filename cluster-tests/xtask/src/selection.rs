@@ -5,21 +5,22 @@ use std::str::FromStr;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::areas::{self, Area};
 use crate::declaration::{Test, Tier};
 use crate::parts::{self, Kind, Part};
 
-/// CI runs one of this many shares of the long tests.
-const ROTATION_SHARES: usize = 12;
-
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Run the second tier: real processes under faults, all SDKs, a browser, comparisons with Temporal, and lints.
-    /// Without a PART, add a twelfth of the third tier, chosen by the commit. Many of these tests need root
+    /// Run the second tier: the simulation's scenarios and planted bugs, lints, and a thin layer of real processes
+    /// under faults, with each SDK and a browser. Many of these tests need root
     #[arg(long)]
     ci: bool,
-    /// Run the third tier, in its short form
+    /// Run the long tier, in its short form and with a new seed. BRISTLECONE_SEED chooses the seed
     #[arg(long)]
     long: bool,
+    /// Run the long tests of an area. May be repeated
+    #[arg(long = "area", value_name = "AREA", value_parser = areas::named)]
+    areas: Vec<&'static Area>,
     /// Run all tiers in their long form, which takes hours: a release build, 2,000 seeds, and 20 rounds of each fault.
     /// This enforces the latency and throughput targets
     #[arg(long)]
@@ -36,18 +37,18 @@ pub struct Arguments {
 #[derive(Debug)]
 pub struct Selection {
     tiers: Vec<Tier>,
-    /// Empty if all parts run.
+    /// The parts on the command line, each of which must have a test that runs.
     pub parts: Vec<NamedPart>,
+    /// Those parts, and the parts of the areas. Empty if all parts run.
+    included: Vec<NamedPart>,
     pub shard: Share,
-    /// The share of the long tests that is added to the second tier.
-    pub rotation: Option<Share>,
 }
 
 /// A part on the command line, with the text that the names of its tests must contain.
 #[derive(Debug, Clone)]
 pub struct NamedPart {
     pub part: &'static Part,
-    filter: String,
+    pub filter: String,
 }
 
 /// One of `count` disjoint shares of a list. They are numbered from 1.
@@ -58,76 +59,62 @@ pub struct Share {
 }
 
 impl Selection {
-    /// `commit_number` chooses the rotating share. Fails if a part is named twice.
-    pub fn new(arguments: &Arguments, commit_number: usize) -> Result<Self> {
-        for named in &arguments.parts {
-            let mentions = arguments.parts.iter().filter(|other| other.part == named.part);
-            ensure!(mentions.count() == 1, "the part {} is named twice", named.part.name);
-        }
-
-        let runs_all_parts = arguments.parts.is_empty();
-        let tiers = match arguments {
-            Arguments { full: true, .. } => vec![Tier::Quick, Tier::Ci, Tier::Long],
-            Arguments {
-                ci: true, long: true, ..
-            } => vec![Tier::Ci, Tier::Long],
-            Arguments { ci: true, .. } => vec![Tier::Ci],
-            Arguments { long: true, .. } => vec![Tier::Long],
-            _ if runs_all_parts => vec![Tier::Quick],
-            _ => vec![Tier::Quick, Tier::Ci],
-        };
-        let rotation = if runs_all_parts && tiers == [Tier::Ci] {
-            Some(Share {
-                number: commit_number % ROTATION_SHARES + 1,
-                count: ROTATION_SHARES,
-            })
-        } else {
-            None
+    pub fn new(arguments: &Arguments) -> Self {
+        let has_long = arguments.long || !arguments.areas.is_empty();
+        let tiers = match (arguments.ci, has_long) {
+            _ if arguments.full => vec![Tier::Quick, Tier::Ci, Tier::Long],
+            (true, true) => vec![Tier::Ci, Tier::Long],
+            (true, false) => vec![Tier::Ci],
+            (false, true) => vec![Tier::Long],
+            (false, false) if arguments.parts.is_empty() => vec![Tier::Quick],
+            (false, false) => vec![Tier::Quick, Tier::Ci],
         };
 
-        Ok(Self {
+        let mut included = arguments.parts.clone();
+        included.extend(arguments.areas.iter().flat_map(|area| area.parts()));
+        Self {
             tiers,
             parts: arguments.parts.clone(),
+            included,
             shard: arguments.shard,
-            rotation,
-        })
+        }
     }
 
     pub fn has_tier(&self, tier: Tier) -> bool {
         self.tiers.contains(&tier)
     }
 
-    pub fn has_part(&self, part: &str) -> bool {
-        self.filter_of(part).is_some()
+    /// Returns the texts of which the name of a test in `part` must contain one. Empty if the part does not run.
+    pub fn filters_of(&self, part: &str) -> Vec<&str> {
+        let named = self.included.iter().filter(|named| named.part.name == part);
+        let filters: Vec<&str> = named.map(|named| named.filter.as_str()).collect();
+        if self.included.is_empty() || filters.contains(&"") {
+            vec![""]
+        } else {
+            filters
+        }
     }
 
-    /// Returns the text that the names of the part's tests must contain, or `None` if the part does not run.
-    pub fn filter_of(&self, part: &str) -> Option<&str> {
-        if self.parts.is_empty() {
-            return Some("");
+    /// Like [`Self::filters_of`], for the part's tests of the quick tier.
+    pub fn quick_filters_of(&self, part: &str) -> Vec<&str> {
+        let is_seeded = parts::named(part).is_some_and(|part| part.kind == Kind::Seeded);
+        if self.has_tier(Tier::Quick) || (is_seeded && self.has_tier(Tier::Long)) {
+            self.filters_of(part)
+        } else {
+            Vec::new()
         }
-        let named = self.parts.iter().find(|named| named.part.name == part)?;
-        Some(&named.filter)
     }
 
     /// Returns the tests of the second and third tiers that run. `tests` must have the same order on every machine.
     pub fn select(&self, mut tests: Vec<Test>) -> Vec<Test> {
-        tests.retain(|test| test.tier != Tier::Quick && self.matches(test));
-
-        let (mut selected, mut others): (Vec<_>, Vec<_>) = tests.into_iter().partition(|test| self.has_tier(test.tier));
-        if let Some(rotation) = self.rotation {
-            others.retain(|test| test.rotates);
-            selected.extend(rotation.of(others));
-        }
-        self.shard.of(selected)
+        tests.retain(|test| test.tier != Tier::Quick && self.has_tier(test.tier) && self.matches(test));
+        self.shard.of(tests)
     }
 
     fn matches(&self, test: &Test) -> bool {
-        let Some(filter) = self.filter_of(test.part.name) else {
-            return false;
-        };
-        // A Python suite passes the filter on to pytest.
-        test.part.kind == Kind::Python || test.path.contains(filter)
+        // A Python suite passes the filters on to pytest.
+        let is_match = |filter: &&str| test.part.kind == Kind::Python || test.path.contains(filter);
+        self.filters_of(test.part.name).iter().any(is_match)
     }
 }
 
@@ -174,77 +161,95 @@ impl FromStr for Share {
     }
 }
 
-impl fmt::Display for Share {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}/{}", self.number, self.count)
-    }
-}
-
 #[cfg(test)]
 pub mod tests {
     use clap::{Args, Command, FromArgMatches};
 
     use super::*;
 
-    pub fn selection(line: &str, commit_number: usize) -> Result<Selection> {
+    pub fn selection(line: &str) -> Result<Selection> {
         let command = Arguments::augment_args(Command::new("test").no_binary_name(true));
         let matches = command.try_get_matches_from(line.split_whitespace())?;
-        Selection::new(&Arguments::from_arg_matches(&matches)?, commit_number)
+        Ok(Selection::new(&Arguments::from_arg_matches(&matches)?))
     }
 
-    fn selected(line: &str, commit_number: usize) -> Vec<String> {
+    fn selected(line: &str) -> Vec<String> {
         let declared = [
             ("cluster", "dns::tier_ci"),
             ("cluster", "tls::tier_ci::idle"),
             ("cluster", "large::tier_long"),
-            ("faults", "hours::tier_long::no_rotation"),
-            ("faults", "power::tier_long"),
+            ("faults", "hours::tier_long"),
+            ("faults", "power::all::tier_long"),
             ("sim", "seeds::tier_quick"),
             ("suites", "check::clippy::tier_ci"),
             ("suites", "python::ci::tier_ci"),
         ];
         let tests = declared.map(|(program, path)| Test::parse(program, path).unwrap().unwrap());
-        let tests = selection(line, commit_number).unwrap().select(tests.into());
+        let tests = selection(line).unwrap().select(tests.into());
         tests.into_iter().map(|test| test.name).collect()
     }
 
     #[test]
     fn flags_and_parts_choose_the_tiers() {
-        assert!(selected("", 0).is_empty());
-        assert_eq!(selected("cluster", 0), ["cluster/dns", "cluster/tls"]);
-        assert_eq!(selected("--long cluster", 0), ["cluster/large"]);
-        assert_eq!(selected("--ci --long cluster", 0).len(), 3);
-        assert_eq!(selected("--full", 0).len(), 7);
-        assert!(selection("cluster", 0).unwrap().has_tier(Tier::Quick));
-        assert!(!selection("--ci", 0).unwrap().has_tier(Tier::Quick));
+        assert!(selected("").is_empty());
+        assert_eq!(selected("cluster"), ["cluster/dns", "cluster/tls"]);
+        assert_eq!(selected("--long cluster"), ["cluster/large"]);
+        assert_eq!(selected("--ci --long cluster").len(), 3);
+        assert_eq!(selected("--full").len(), 7);
+        assert!(selection("cluster").unwrap().has_tier(Tier::Quick));
+        assert!(!selection("--ci").unwrap().has_tier(Tier::Quick));
     }
 
     #[test]
     fn a_filter_selects_rust_tests_and_is_left_to_python_suites() {
         assert_eq!(
-            selected("cluster/dns python/test_search check/sources", 0),
+            selected("cluster/dns python/test_search check/sources"),
             ["cluster/dns", "suites/python::ci"]
         );
     }
 
     #[test]
-    fn a_whole_rotation_runs_each_rotating_test_once() {
-        let all: Vec<String> = (0..ROTATION_SHARES)
-            .flat_map(|commit| selected("--ci", commit))
-            .collect();
-        let runs = |test: &str| all.iter().filter(|name| *name == test).count();
-        assert_eq!(runs("cluster/dns"), ROTATION_SHARES);
-        assert_eq!(runs("cluster/large"), 1);
-        assert_eq!(runs("faults/power"), 1);
-        assert_eq!(runs("faults/hours"), 0);
+    fn the_second_tier_has_no_long_test() {
+        assert_eq!(
+            selected("--ci"),
+            [
+                "cluster/dns",
+                "cluster/tls",
+                "suites/check::clippy",
+                "suites/python::ci"
+            ]
+        );
+    }
+
+    #[test]
+    fn the_filters_of_a_part_add_up() {
+        assert_eq!(selected("cluster/dns cluster/tls"), ["cluster/dns", "cluster/tls"]);
+        assert_eq!(selection("python/a python").unwrap().filters_of("python"), [""]);
+    }
+
+    #[test]
+    fn an_area_selects_its_long_tests() {
+        assert_eq!(selected("--area storage"), ["faults/power::all"]);
+        assert_eq!(
+            selected("--area storage cluster/large"),
+            ["cluster/large", "faults/power::all"]
+        );
+    }
+
+    #[test]
+    fn the_long_tier_repeats_only_the_seeded_parts_of_the_quick_tier() {
+        let long = selection("--long").unwrap();
+        assert_eq!(long.quick_filters_of("fuzz"), [""]);
+        assert!(long.quick_filters_of("tidy").is_empty());
+        assert!(selection("--ci").unwrap().quick_filters_of("fuzz").is_empty());
     }
 
     #[test]
     fn the_shards_together_run_each_test_once() {
         let mut sharded: Vec<String> = (1..=3)
-            .flat_map(|shard| selected(&format!("--full --shard {shard}/3"), 0))
+            .flat_map(|shard| selected(&format!("--full --shard {shard}/3")))
             .collect();
-        let mut all = selected("--full", 0);
+        let mut all = selected("--full");
         sharded.sort();
         all.sort();
         assert_eq!(sharded, all);
@@ -252,14 +257,8 @@ pub mod tests {
 
     #[test]
     fn invalid_arguments_are_rejected() {
-        for line in [
-            "clutser",
-            "cluster/a cluster/b",
-            "--shard 0/2",
-            "--shard 3/2",
-            "--shard 1",
-        ] {
-            assert!(selection(line, 0).is_err(), "{line}");
+        for line in ["clutser", "--area clutser", "--shard 0/2", "--shard 3/2", "--shard 1"] {
+            assert!(selection(line).is_err(), "{line}");
         }
     }
 }

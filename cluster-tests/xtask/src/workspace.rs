@@ -78,18 +78,6 @@ impl Workspace {
         self.variables = parse_environment(&exported);
         Ok(())
     }
-
-    /// Returns the first digits of the commit's hash as a number, or 0 outside a git checkout.
-    pub fn commit_number(&self) -> usize {
-        let Ok(hash) = text_of(
-            self.command("git")
-                .args(["rev-parse", "--short=7", "HEAD"])
-                .stderr(Stdio::null()),
-        ) else {
-            return 0;
-        };
-        usize::from_str_radix(hash.trim(), 16).unwrap_or(0)
-    }
 }
 
 /// Runs a command and returns its standard output as text. Fails unless the command succeeds.

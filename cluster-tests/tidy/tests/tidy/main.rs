@@ -585,7 +585,7 @@ fn process_test_programs_are_in_the_manifest() {
 /// The runner would take a module or test for part of a `#[tier]` declaration if it had the name of a segment.
 #[test]
 fn no_test_path_looks_like_a_tier_declaration() {
-    let words = ["idle", "alone", "background", "in_memory", "slow", "no_rotation"];
+    let words = ["idle", "alone", "background", "in_memory", "slow"];
     let is_segment = |name: &str| words.contains(&name) || name.starts_with("tier_") || name.starts_with("needs_");
     let dirs = ["cluster-tests/tests/", "cluster-tests/sim/tests/"];
     let mut found = Vec::new();
