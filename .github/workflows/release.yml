@@ -119,11 +119,13 @@ jobs:
           # A preview. Some of the servers that the tests need may have no build for Arm.
           - {runner: ubuntu-24.04-arm, skips: ""}
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 120
+    timeout-minutes: 360
     steps:
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
           persist-credentials: false
+          # The test of upgrades builds an earlier commit.
+          fetch-depth: 0
       - uses: ./.github/actions/test-tools
       - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
         with:

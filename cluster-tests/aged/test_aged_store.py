@@ -9,6 +9,8 @@ from everyday import of_console, orders, simple
 from harness import eventually
 from store import AgedCluster
 
+pytestmark = pytest.mark.long
+
 RUNS = 2_000
 METRICS = ("storage_read_rows", "storage_read_bytes")
 
@@ -41,7 +43,6 @@ def test_a_start_the_periodic_jobs_and_lists_do_not_read_more_from_a_larger_stor
     assert all(0 < many < 2 * few for few, many in zip(small, large, strict=True)), (small, large)
 
 
-@pytest.mark.long
 def test_all_steps_of_the_benchmark_work(tmp_path, capsys):
     for command in [
         f"searches {tmp_path} --runs={RUNS} --only=Customer",

@@ -25,6 +25,8 @@ from queries import (
 )
 from searcher import RECORD_ROWS, Searcher
 
+pytestmark = pytest.mark.long
+
 PAGE_SIZE = 100
 # A count that mentions only these reads stored counters, and no index.
 COUNTED = {"WorkflowType", "ExecutionStatus"}
@@ -45,7 +47,6 @@ class Size(typing.NamedTuple):
         pytest.param(
             Size(runs=100_000, queries=80, spare_records=100_000 // RECORD_ROWS),
             id="large",
-            marks=pytest.mark.long,
         ),
     ],
 )

@@ -13,6 +13,8 @@ from main import parse
 from systems import Configuration
 from tables import Comparison, endurance_summary, is_overloaded
 
+pytestmark = pytest.mark.long
+
 # An order gets a minute and a half, but the load ends as soon as the last one has finished.
 SHORT = "--warmup=0", "--drain=90"
 
@@ -45,7 +47,6 @@ def test_compare_finishes_every_order_on_a_slow_disk_and_keeps_other_results(tmp
     assert "| 2 ms added | 20/s |" in Comparison([sweep]).orders_latency()
 
 
-@pytest.mark.long
 def test_pair_prints_a_row_for_each_configuration_and_rate(capsys):
     flags = "--rates=20,highest", "--sync-ms=0", "--rounds=1", "--seconds=1", *SHORT
     run("pair", "first", "second bristlecone.durableWorkflowTaskStarts=true", *flags)
@@ -54,7 +55,6 @@ def test_pair_prints_a_row_for_each_configuration_and_rate(capsys):
     assert rows == [["20", "first"], ["20", "second"], ["highest", "first"], ["highest", "second"]]
 
 
-@pytest.mark.long
 def test_endurance_reports_every_interval(tmp_path):
     results = tmp_path / "endurance.json"
     flags = "--runs=2000", "--rate=10", "--intervals=3", "--interval=4", *SHORT

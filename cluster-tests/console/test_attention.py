@@ -37,6 +37,8 @@ from pages import (
     visit,
 )
 
+pytestmark = pytest.mark.long
+
 HOUR = timedelta(hours=1)
 RUNS = 10_000 if IS_FULL else 150
 # The namespaces in which `charge` fails.
@@ -524,7 +526,6 @@ def test_a_closed_run_has_a_group_while_its_callback_fails(cluster, page, screen
         server.shutdown()
 
 
-@pytest.mark.long
 @pytest.mark.timeout(7200)
 def test_the_page_loads_in_a_second_among_a_million_runs(cluster, page):
     namespace = cluster.create_namespace("large")

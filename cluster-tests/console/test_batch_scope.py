@@ -17,6 +17,8 @@ from harness import RpcError, eventually, unique
 from pages import assert_fits, button, fill, go_to, link, refresh, region, rows, search, start_workflow, submit, visit
 from test_attention import choose, confirm, count, expect_job, group, start_orders
 
+pytestmark = pytest.mark.long
+
 NOT_FOUND = 5
 TERMINATE = {"terminationOperation": {}}
 

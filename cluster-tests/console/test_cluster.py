@@ -15,6 +15,8 @@ from playwright.sync_api import expect
 from harness import PROGRAM, TIMEOUT, Process, RpcError, eventually, unique
 from pages import go_to
 
+pytestmark = pytest.mark.long
+
 HOSTILE = '<img src=x onerror="alert(1)">'
 NONZERO = r"(0\.0*)?[1-9]"
 
@@ -73,7 +75,6 @@ def test_shows_zones_splits_and_moves_among_a_hundred_shards(page, cluster, scre
     screenshot("cluster-zones")
 
 
-@pytest.mark.long
 def test_many_shards_and_hostile_names(page, cluster, screenshot):
     status = healthy_status(cluster)
     ids = [node["nodeId"] for node in status["overview"]["nodes"]]

@@ -22,6 +22,8 @@ from temporalio.service import RPCError
 from harness import PROGRAM, TIMEOUT
 from pages import button, fill, heading, link, payload, refused, region, start_workflow, submit
 
+pytestmark = pytest.mark.long
+
 SECRET = b64encode(b"binary/secret").decode()
 
 
@@ -217,7 +219,6 @@ def test_a_token_is_sent_but_never_a_key(open_page, secured, codec):
     expect(region(page, "Input")).to_contain_text("hush")
 
 
-@pytest.mark.long
 def test_the_session_is_not_given_away_with_cookies(open_page, secured, codec):
     server = secured(f"--ui-codec-endpoint={codec.url}", "--ui-codec-auth=cookies")
     page = open_page(server.token, server.url.replace("127.0.0.1", "localhost"))
@@ -227,7 +228,6 @@ def test_the_session_is_not_given_away_with_cookies(open_page, secured, codec):
     assert page.request.get("/console/session").json()["codecToken"] is None
 
 
-@pytest.mark.long
 def test_a_redirect_is_not_followed(open_page, dev_server, codec):
     codec.needs = ("Cookie", None)
     server = dev_server(f"--ui-codec-endpoint={codec.url}/moved")

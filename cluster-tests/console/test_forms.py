@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 from playwright.sync_api import expect
 from temporalio.common import VersioningBehavior, WorkerDeploymentVersion
 from temporalio.worker import WorkerDeploymentConfig
@@ -9,6 +10,8 @@ from temporalio.worker import WorkerDeploymentConfig
 from harness import eventually, unique
 from pages import button, fill, heading, payload, refresh, refused, region, rows, submit
 from run_workflows import start_worker
+
+pytestmark = pytest.mark.long
 
 
 def test_a_schedule_is_created_and_an_edit_keeps_the_rest(cluster, page, screenshot):

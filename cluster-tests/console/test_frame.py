@@ -10,6 +10,8 @@ from playwright.sync_api import expect
 from harness import eventually, unique
 from pages import button, go_to, heading, link, payload, refresh, rows, start_workflow, submit
 
+pytestmark = pytest.mark.long
+
 
 def sign_in(page, credential):
     page.get_by_label("Key or token").fill(credential)
@@ -136,7 +138,6 @@ def test_the_keyboard_reaches_everything_and_settings_are_remembered(cluster, op
     assert page.url.endswith("/schedules")
 
 
-@pytest.mark.long
 def test_the_switcher_searches_thousands_of_namespaces(page):
     def list_namespaces(route):
         start = int(route.request.post_data_json.get("nextPageToken", 0))
@@ -209,7 +210,6 @@ def test_works_below_a_public_path_without_a_sign_in_and_with_a_codec_server(ope
     expect(page.get_by_text("binary/secret").first).to_be_visible()
 
 
-@pytest.mark.long
 @pytest.mark.kills_nodes
 def test_the_banner_reports_a_dead_node_and_a_lost_quorum(cluster, open_page, screenshot):
     name = unique("outage")

@@ -23,6 +23,8 @@ from pages import (
 )
 from run_workflows import start_worker
 
+pytestmark = pytest.mark.long
+
 
 def test_a_built_filter_is_sorted_by_a_custom_column_and_saved(cluster, page, screenshot):
     namespace = cluster.create_namespace("views")
@@ -134,7 +136,6 @@ def test_a_pasted_id_is_exact_and_the_rows_are_near(cluster, open_page, screensh
     screenshot("workflows-phone-tools", page)
 
 
-@pytest.mark.long
 def test_workers_are_listed_with_their_sdk_and_slots(cluster, client, page, screenshot):
     namespace, queue = cluster.create_namespace("fleet"), unique("mail")
     page.goto(f"/namespaces/{namespace}/workflows")

@@ -4,6 +4,7 @@ import asyncio
 import re
 from datetime import timedelta
 
+import pytest
 from playwright.sync_api import expect
 from temporalio import activity, workflow
 from temporalio.common import VersioningBehavior, WorkerDeploymentVersion
@@ -11,6 +12,8 @@ from temporalio.worker import WorkerDeploymentConfig
 
 from harness import eventually, unique
 from pages import assert_fits, button, go_to, heading, link, payload, refresh, region, rows, start_workflow, submit
+
+pytestmark = pytest.mark.long
 
 
 @activity.defn

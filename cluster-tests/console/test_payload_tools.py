@@ -3,9 +3,12 @@
 import base64
 import json
 
+import pytest
 from playwright.sync_api import expect
 
 from pages import assert_fits_a_phone, button, fill, heading, payload, refused, region, rows, start_workflow, submit
+
+pytestmark = pytest.mark.long
 
 PROTOBUF = {"Encoding": "Protobuf, as JSON"}
 

@@ -15,6 +15,8 @@ from harness import WORKFLOW_OPTIONS, RpcError, eventually, unique
 from pages import region, submit
 from run_workflows import HOUR, Steps, open_run, rows, start, start_failing, start_worker, wait_for_tasks
 
+pytestmark = pytest.mark.long
+
 HOSTILE = '<img src=x onerror="window.pwned=1">/../%2F?a#b\'"'
 BIG_NUMBER = 2**63 - 1
 
@@ -312,7 +314,6 @@ def test_opens_an_archived_run(page, cluster, archiving, screenshot):
     screenshot("run-archived")
 
 
-@pytest.mark.long
 @pytest.mark.kills_nodes
 def test_stays_live_when_its_node_is_killed(open_page, cluster, client, queue):
     page = open_page(cluster.admin_key, cluster.url(2))

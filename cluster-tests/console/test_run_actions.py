@@ -10,6 +10,8 @@ from harness import unique
 from pages import button, fill, heading, payload, refused, region, start_workflow, submit, visit
 from run_workflows import Steps, open_run, start, start_worker
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def queue(client):
@@ -61,7 +63,6 @@ def test_an_activity_is_retried_paused_reset_and_moved(page, reader_page, client
     assert client.run(handle.result()) == ["moved"]
 
 
-@pytest.mark.long
 def test_a_standalone_activity_is_paused_and_moved(page, cluster, queue, screenshot):
     name = unique("standalone")
     echo = {"activityType": {"name": "echo"}, "taskQueue": {"name": name}, "input": {"payloads": [payload("back")]}}

@@ -12,6 +12,8 @@ from pages import rows as table_rows
 from run_workflows import open_run, rows, start, start_worker, wait_for_tasks
 from visitor import Visitor
 
+pytestmark = pytest.mark.long
+
 DETAILS = """## Order 17
 For **Ada**, see [the ticket](https://tickets.test/17) or [this](javascript:alert(1)).
 

@@ -12,6 +12,8 @@ from harness import eventually, unique
 from pages import payload
 from run_workflows import rows
 
+pytestmark = pytest.mark.long
+
 POLL_TIMEOUT = timedelta(seconds=40)
 # Scrolls through the list for 200 frames, and returns the milliseconds that each took, sorted.
 SCROLL = """async () => {
@@ -77,7 +79,6 @@ def test_renders_only_the_rows_in_view(page, cluster, client):
     assert rows(page, "Events").count() < 100
 
 
-@pytest.mark.long
 def test_reads_events_when_the_server_sends_raw_histories(open_page, dev_server):
     server = dev_server("--dynamic-config-value=frontend.sendRawWorkflowHistory=true")
     start = {"workflowId": "raw", "workflowType": {"name": "Raw"}, "taskQueue": {"name": "q"}, "requestId": "r"}
@@ -88,7 +89,6 @@ def test_reads_events_when_the_server_sends_raw_histories(open_page, dev_server)
     expect(page.get_by_text("The run has no activities")).to_be_visible()
 
 
-@pytest.mark.long
 def test_50_000_events_and_large_payloads(page, cluster, client):
     """Prints the measurements; run it with `-s`. The large markers push the first events out of the page's cache."""
     small = [[c for n in range(330) for c in [*timer(f"{batch}-{n}"), marker("step", n)]] for batch in range(51)]

@@ -3,10 +3,13 @@
 import re
 from datetime import datetime, timedelta
 
+import pytest
 from playwright.sync_api import expect
 
 from harness import eventually
 from pages import assert_fits_a_phone, button, fill, refused, region, submit
+
+pytestmark = pytest.mark.long
 
 WORKFLOW = {"Workflow type": "Report", "Task queue": "reports", "Workflow ID": "report"}
 

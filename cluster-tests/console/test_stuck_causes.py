@@ -30,6 +30,8 @@ from pages import (
 )
 from visitor import Visitor
 
+pytestmark = pytest.mark.long
+
 # The length of a queue's name that fits into the key of an index row, but not into that of a task row.
 TOO_LONG_FOR_A_TASK = 16 * 1024 - 56
 

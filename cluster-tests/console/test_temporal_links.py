@@ -1,7 +1,7 @@
 """Every address of Temporal's Web UI opens the same thing in the console, or the nearest page with a note.
 
 The addresses are those of `src/routes` and `src/lib/utilities/route-for.ts` in temporalio/ui, and some that its earlier
-releases had.
+releases had. With the console's own addresses, they open every page, which makes this the gate's test of the console.
 """
 
 import re
@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 from playwright.sync_api import expect
 
+from conftest import ASSETS
 from harness import eventually, unique
 from pages import heading, link, payload, region, rows, start_workflow, visit
 from run_workflows import Steps, start_worker
@@ -160,12 +161,25 @@ def test_links_of_temporals_ui_open_the_same_thing(cluster, client, page, screen
         f"/login?returnUrl={quote(f'https://temporal.example{run}/history/events/5', safe='')}": expands(5),
         "/signin?returnUrl=//elsewhere.example": titled("Workflows"),
     }
+    heartbeat = {"workerInstanceKey": "key", "workerIdentity": "the-busy-one", "taskQueue": "orders"}
+    cluster.rpc("RecordWorkerHeartbeat", namespace=namespace, workerHeartbeat=[heartbeat])
+    links |= {
+        "/": titled("Workflows"),
+        f"{base}/attention": titled("Needs attention"),
+        f"{base}/workflow-limits": titled("Workflow limits"),
+        f"{base}/workers/key": titled("the-busy-one"),
+        "/cluster": titled("Cluster"),
+    }
+    loaded = set()
+    page.on("request", lambda request: loaded.add(request.url.partition("/assets/pages/")[2]))
     for address, check in links.items():
         visit(page, address)
         try:
             check()
         except AssertionError as error:
             raise AssertionError(f"{address} has opened {page.url}") from error
+    pages = set(re.findall(r"page: '(.+?)'", (ASSETS / "app.js").read_text()))
+    assert pages and not pages - loaded, "add an address for each of these pages"
 
     visit(page, f"{deployments}/create")
     expect(link(page, "shop")).to_be_visible()

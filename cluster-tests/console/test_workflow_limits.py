@@ -2,9 +2,12 @@
 
 import re
 
+import pytest
 from playwright.sync_api import expect
 
 from pages import assert_fits, button, go_to, link, region, rows, start_workflow, submit, visit
+
+pytestmark = pytest.mark.long
 
 
 def test_a_workflow_limit_is_managed_and_explains_why_a_run_waits(cluster, page, reader_page, screenshot):

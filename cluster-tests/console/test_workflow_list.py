@@ -3,6 +3,7 @@
 import re
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from playwright.sync_api import expect
 
 from harness import RpcError, eventually
@@ -21,6 +22,8 @@ from pages import (
     submit,
     visit,
 )
+
+pytestmark = pytest.mark.long
 
 HOSTILE_IDS = [
     ".",

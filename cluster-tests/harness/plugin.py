@@ -1,6 +1,6 @@
 """Selects tests by tier, cancels those that hang, records their outcomes, and adds the servers' logs to failures.
 
-A test's tier is `quick` or `long` if it has that marker, and otherwise `ci`. Environment variables:
+A test's tier is its own marker `quick`, `ci` or `long`, or else that of its file, or else `ci`. Environment variables:
 
 - BRISTLECONE_TIERS: the tiers to run, separated by commas. The default is all.
 - BRISTLECONE_TEST_RECORDS: a file to which a line is appended for each test. Its fields, separated by tabs, are the
@@ -80,9 +80,7 @@ def _selected_tiers():
 
 
 def _tier(item):
-    if any(item.get_closest_marker(name) for name in ("long", "newer", "older")):
-        return "long"
-    return "quick" if item.get_closest_marker("quick") else "ci"
+    return next((marker.name for marker in item.iter_markers() if marker.name in TIERS), "ci")
 
 
 def _is_selected(item, tiers):

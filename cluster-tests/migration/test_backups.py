@@ -13,6 +13,8 @@ from harness.proxy import proxy
 from servers import Bristlecone
 from test_lifecycle import PATIENT, Migration, begin, every_second
 
+pytestmark = pytest.mark.long
+
 KEY = "--temporal-api-key=very-secret", "--temporal-tls=false"
 
 
@@ -54,7 +56,7 @@ def resume(node, is_clone=False):
     return node.warnings("cluster", "resume") if is_clone else node.take_over().stderr
 
 
-@pytest.mark.parametrize("is_clone", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize("is_clone", [False, True])
 async def test_a_backup_from_before_the_cutover_does_not_return_to_temporal(start_node, temporal, namespace, is_clone):
     source, original = await temporal.connect(namespace), start_node()
     order = await begin(source, "order")
@@ -90,7 +92,6 @@ async def test_a_backup_from_before_the_cutover_does_not_return_to_temporal(star
     await schedule.delete()
 
 
-@pytest.mark.long
 async def test_a_restored_copy_is_served_if_temporal_is_lost(start_node, temporal, namespace):
     migrate = Migration(original := start_node(), temporal, namespace)
     await begin(await temporal.connect(namespace), "order")
@@ -102,7 +103,6 @@ async def test_a_restored_copy_is_served_if_temporal_is_lost(start_node, tempora
     restored.signal(namespace, "served")
 
 
-@pytest.mark.long
 async def test_a_backup_of_an_export_is_not_served_until_the_operator_keeps_it(start_node, temporal):
     original, released = start_node(), threading.Event()
     client = await original.connect("default")
@@ -126,7 +126,6 @@ async def test_a_backup_of_an_export_is_not_served_until_the_operator_keeps_it(s
     restored.signal("default", "kept")
 
 
-@pytest.mark.long
 async def test_a_held_cluster_continues_once_it_is_resumed(start_node, temporal, namespace):
     node, source = start_node(), await temporal.connect(namespace)
     migrate = Migration(node, temporal, namespace)
@@ -141,7 +140,6 @@ async def test_a_held_cluster_continues_once_it_is_resumed(start_node, temporal,
     assert (await migrate("verify"))["verification"]["runs_equal"] == 1
 
 
-@pytest.mark.long
 async def test_a_ninth_namespace_must_wait(start_node, temporal):
     node = start_node()
     names = await asyncio.gather(*(asyncio.to_thread(temporal.create_namespace, "many") for _ in range(9)))

@@ -18,6 +18,8 @@ from servers import Bristlecone
 from test_lifecycle import PATIENT, Migration, direct_writers
 from test_source import merging, plan
 
+pytestmark = pytest.mark.long
+
 ALLOW = "--allow-cross-namespace"
 RETENTION = "bristlecone.retention.terminated"
 
@@ -116,7 +118,6 @@ async def test_two_namespaces_that_signal_each_other_move_in_turn(temporal):
         assert await new_ledger.signals("book") == ["before", "between"]
 
 
-@pytest.mark.long
 async def test_a_deleted_sender_is_unknown_unless_it_was_a_child(temporal, namespace):
     calls = Calls(await temporal.connect(namespace))
     for id in "parent", "order", "stranger":
@@ -177,7 +178,7 @@ async def test_an_invalid_setting_is_named_and_left_out_until_it_is_repaired(tem
     assert cluster.rpc("DescribeNamespace", namespace=namespace)["namespaceInfo"]["data"] == {"team": "shop"}
 
 
-@pytest.mark.parametrize("fault", ["INTERNAL", pytest.param("DEADLINE_EXCEEDED", marks=pytest.mark.long)])
+@pytest.mark.parametrize("fault", ["INTERNAL", "DEADLINE_EXCEEDED"])
 async def test_each_unreadable_entity_is_named_and_the_others_move(temporal, cluster, namespace, fault):
     old, migrate = Calls(await temporal.connect(namespace)), Migration(cluster, temporal, namespace)
     entities = Entities("damaged")
@@ -207,7 +208,6 @@ async def test_each_unreadable_entity_is_named_and_the_others_move(temporal, clu
     assert await entities.read(Calls(await cluster.connect(namespace))) == await entities.read(old)
 
 
-@pytest.mark.long
 async def test_a_pause_that_waits_for_a_slow_workflow_names_it(temporal, cluster, namespace):
     old, migrate = Calls(await temporal.connect(namespace)), Migration(cluster, temporal, namespace)
     ledger = Calls(await temporal.connect(temporal.create_namespace("ledger")))

@@ -16,6 +16,8 @@ from test_lifecycle import PATIENT, Migration, direct_writers
 from test_source import plan
 from test_variety import has_event, info, of, parent_of, reset
 
+pytestmark = pytest.mark.long
+
 DONE = *PATIENT, "--watch-for=0s"
 
 
@@ -131,7 +133,7 @@ async def test_only_recently_closed_runs_move_until_more_are_asked_for(temporal,
     assert await ids_of(new) == ["early", "late", "open"]
 
 
-@pytest.mark.parametrize("count", [3, pytest.param(1_100, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [3, 1_100])
 async def test_a_refused_run_keeps_no_other_from_being_started_or_copied(temporal, sides, count):
     old, new, migrate = sides
     bad = await old.start("order")

@@ -15,6 +15,8 @@ from harness import WORKFLOW_OPTIONS, unique, until
 from test_lifecycle import PATIENT, Migration
 from test_source import plan
 
+pytestmark = pytest.mark.long
+
 EAGER, DURABLE = "system.enableActivityEagerExecution", "bristlecone.durableWorkflowTaskStarts"
 PAYMENTS, PER_SECOND = 6, 2
 

@@ -26,6 +26,8 @@ from harness.temporal import older_releases, older_server
 from orders import events_of
 from servers import DEFAULT_SETTINGS, Balancer, Bristlecone, has, temporal_server
 
+pytestmark = pytest.mark.long
+
 FEE_INTERVAL_SECONDS = 4
 # The Go SDK fails a call after 10 s, so the server must end a pause before that, however slow Temporal is.
 MAX_PAUSE = "--max-pause=8s"
@@ -88,7 +90,6 @@ async def test_applications_keep_running_while_their_namespace_moves_here_and_ba
     await drill(tmp_path)
 
 
-@pytest.mark.long
 async def test_applications_keep_running_with_temporal_behind_nginx_and_tls(tmp_path):
     await drill(tmp_path, is_behind_nginx=True)
 

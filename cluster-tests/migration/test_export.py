@@ -48,6 +48,8 @@ from servers import DEFAULT_SETTINGS, temporal_server
 from test_lifecycle import PATIENT, ran_every_second_once
 from test_variety import has_event, parent_of, reset
 
+pytestmark = pytest.mark.long
+
 CUSTOMER = TypedSearchAttributes([SearchAttributePair(SearchAttributeKey.for_keyword("Customer"), "ada")])
 
 
@@ -185,7 +187,6 @@ async def test_workflows_finish_in_temporal_under_another_name(cluster, temporal
         await schedule.delete()
 
 
-@pytest.mark.long
 async def test_namespaces_return_to_the_temporal_they_came_from_although_its_caches_are_slow(cluster):
     def delete_original(name):
         temporal.temporal("operator", "namespace", "delete", "-n", name, "--yes")
@@ -232,7 +233,6 @@ async def test_namespaces_return_to_the_temporal_they_came_from_although_its_cac
                 assert (await order.result(), await counter.result()) == (["early", "late", "packed", "here"], 3)
 
 
-@pytest.mark.long
 async def test_a_failed_export_leaves_the_namespace_here(cluster, temporal):
     name = cluster.create_namespace("orders")
     add_customer_attribute(cluster, name)
@@ -444,7 +444,6 @@ async def test_deployments_keep_their_state_and_workflows_keep_upgrading(cluster
     await complete(there, "v3", finish())
 
 
-@pytest.mark.long
 async def test_the_credentials_for_forwarding_can_change_after_an_export(cluster, temporal):
     name = cluster.create_namespace("orders")
     here = await cluster.connect(name)
@@ -487,7 +486,6 @@ async def test_schedules_and_restores_wait_for_an_export(cluster, temporal, tmp_
     await here.get_schedule_handle("tick").delete()
 
 
-@pytest.mark.long
 async def test_the_pause_ends_early_if_temporal_imports_too_slowly(cluster, temporal):
     name = cluster.create_namespace("orders")
     here = await cluster.connect(name)
@@ -500,14 +498,12 @@ async def test_the_pause_ends_early_if_temporal_imports_too_slowly(cluster, temp
     await here.get_workflow_handle("0-0").signal(Part.deliver, "still here")
 
 
-@pytest.mark.long
 async def test_temporal_must_accept_imports(cluster):
     with temporal_server(accepts_imports=False) as temporal:
         output = await export(cluster, cluster.create_namespace("orders"), temporal, succeeds=False)
     assert "enableGlobalNamespace" in output
 
 
-@pytest.mark.long
 async def test_an_export_survives_a_restart_of_all_nodes_in_each_long_phase(three_nodes, temporal):
     cluster = three_nodes
     name = cluster.create_namespace("orders")

@@ -24,6 +24,8 @@ from test_blockers import ALLOW, blockers
 from test_lifecycle import PATIENT, Migration
 from test_source import plan
 
+pytestmark = pytest.mark.long
+
 # These have cron workflows, jitter beyond the catch-up window, and a parent and a child that both have a later run.
 SEEDS = [int(seed) for seed in (os.environ.get("BRISTLECONE_MIGRATION_SEEDS") or "7,21,39").split(",")]
 CAMPAIGN_SEEDS, BATCH_SEEDS = 200, 10
@@ -33,7 +35,6 @@ async def test_a_few_seeds_end_as_their_twins(three_nodes, temporal):
     await Batch(three_nodes, temporal, SEEDS).run()
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("offset", range(0, CAMPAIGN_SEEDS, BATCH_SEEDS), ids="from_{:03}".format)
 async def test_campaign(three_nodes, offset):
     first = (SEED - 1) * CAMPAIGN_SEEDS + offset

@@ -4,7 +4,11 @@ import os
 import re
 import subprocess
 
+import pytest
+
 from harness import PROGRAM, ROOT, TIMEOUT, until
+
+pytestmark = pytest.mark.long
 
 GUIDE = (ROOT / "docs/start/moving-from-temporal.md").read_text()
 DETAILS = (ROOT / "docs/reference/migration.md").read_text()

@@ -28,6 +28,8 @@ from temporalio.worker import Worker
 from harness import TIMEOUT, WORKFLOW_OPTIONS, unique, until
 from harness.proxy import proxy
 
+pytestmark = pytest.mark.long
+
 QUEUE = "lifecycle"
 # The tests poll Temporal directly to fill a namespace.
 PATIENT = "--max-pause=60s", "--quiet-for=0s", "--ignore-direct-workers"
@@ -142,6 +144,7 @@ def metrics(cluster):
         return response.read().decode()
 
 
+@pytest.mark.ci
 async def test_a_namespace_is_copied_verified_and_overridden(cluster, temporal, namespace, migrate):
     source = await temporal.connect(namespace)
     async with worker(source):
@@ -282,7 +285,6 @@ async def test_a_copy_that_differs_is_reported_and_made_again(cluster, temporal,
         await migrate("abort", "--yes")
 
 
-@pytest.mark.long
 async def test_copying_keeps_to_its_rate(cluster, temporal, namespace, migrate):
     source = await temporal.connect(namespace)
     for number in range(50):
@@ -313,7 +315,6 @@ async def test_only_an_empty_namespace_is_replaced(cluster, temporal, namespace,
     await migrate("abort", "--yes")
 
 
-@pytest.mark.long
 async def test_the_console_shows_a_migration_and_cuts_it_over(cluster, temporal, namespace, migrate):
     await begin(await temporal.connect(namespace), "open")
     await migrate.listed(1)
@@ -370,7 +371,6 @@ async def test_a_direct_writer_blocks_the_cutover_and_is_reported_after_it(three
     await until(lambda: '{kind="writes-after-cutover",severity="error"} 1' in metrics(cluster), "the gauge")
 
 
-@pytest.mark.long
 async def test_a_cutover_outlives_the_node_that_began_it(three_nodes, temporal, namespace):
     cluster, migrate = three_nodes, Migration(three_nodes, temporal, namespace)
     client = await temporal.connect(namespace)

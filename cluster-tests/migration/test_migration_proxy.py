@@ -23,6 +23,8 @@ from harness import TIMEOUT, WORKFLOW_OPTIONS, until
 from harness.proxy import proxy
 from servers import Balancer
 
+pytestmark = pytest.mark.long
+
 HOUR = timedelta(hours=1)
 LONG = {"timeout": timedelta(seconds=TIMEOUT)}
 CUTOVER = "--quiet-for=0s", "--max-pause=30s", "--ignore-direct-workers"

@@ -3,9 +3,13 @@
 import json
 from uuid import uuid4
 
+import pytest
+
 from calls import Calls, child
 from harness.proxy import proxy
 from test_restore import delete
+
+pytestmark = pytest.mark.long
 
 
 def test_this_cluster_is_not_taken_for_temporal(cluster, temporal, namespace):

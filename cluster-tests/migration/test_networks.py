@@ -3,11 +3,14 @@
 import asyncio
 from datetime import timedelta
 
+import pytest
 from temporalio.api.workflowservice.v1 import PollActivityTaskQueueRequest
 
 from calls import Calls, activity
 from harness import until
 from harness.nginx import nginx
+
+pytestmark = pytest.mark.long
 
 QUEUES = [f"queue-{n}" for n in range(20)]
 POLLS_PER_QUEUE = 50

@@ -18,6 +18,8 @@ from test_backups import Node
 from test_lifecycle import PATIENT, Migration, begin, direct_writers, every_second, worker
 from test_source import merging, plan
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def node():
@@ -47,7 +49,7 @@ async def activity_rate(calls, queue):
     return described.config.queue_rate_limit.rate_limit.requests_per_second
 
 
-@pytest.mark.parametrize("ending", ["none", pytest.param("stops", marks=pytest.mark.long)])
+@pytest.mark.parametrize("ending", ["none", "stops"])
 async def test_an_idle_worker_on_temporal_blocks_the_cutover_by_name(cluster, temporal, namespace, ending):
     old, migrate = await temporal.connect(namespace), Migration(cluster, temporal, namespace)
     await Calls(old).start("order")
@@ -72,7 +74,6 @@ async def test_an_idle_worker_on_temporal_blocks_the_cutover_by_name(cluster, te
         forgotten.cancel()
 
 
-@pytest.mark.long
 async def test_workers_are_found_in_every_partition_of_a_queue(node):
     with temporal_server(accepts_imports=False, settings=DEFAULT_SETTINGS) as temporal:
         namespace = temporal.create_namespace("shop")

@@ -35,6 +35,8 @@ from orders import (
     worker,
 )
 
+pytestmark = pytest.mark.long
+
 LONELY = "--allow-missing-children"
 
 

@@ -16,6 +16,8 @@ import pytest
 from harness import IS_FULL, until
 from servers import Bristlecone, temporal_server
 
+pytestmark = pytest.mark.long
+
 RUNS = int(os.environ.get("BRISTLECONE_MIGRATION_RUNS", 10_000 if IS_FULL else 1_000))
 MEMORY_MIB = 512
 DEFAULT_LIMITS = {
@@ -88,7 +90,6 @@ async def wait_for(cluster, namespace, check):
     return await until(checked, "the migration", seconds=STEP_TIMEOUT, interval=STATUS_INTERVAL, retry_on=())
 
 
-@pytest.mark.long
 async def test_many_open_workflows_move_while_another_namespace_is_served():
     earlier = set(cpu_seconds())
     with temporal_server(accepts_imports=False, settings=DEFAULT_LIMITS) as temporal:

@@ -24,6 +24,8 @@ from servers import temporal_server
 from test_export import export
 from test_lifecycle import PATIENT, Migration, worker
 
+pytestmark = pytest.mark.long
+
 CHASM = {
     "history.enableChasm": True,
     "history.enableCHASMSchedulerCreation": True,
@@ -96,7 +98,6 @@ async def test_an_export_keeps_limits_pauses_and_delayed_times(cluster, temporal
     assert (described.schedule.state.note, described.info.num_actions) == ("incident", 0)
 
 
-@pytest.mark.long
 async def test_a_time_that_a_rollback_took_early_is_not_taken_again(cluster, temporal, namespace):
     source, migrate = await temporal.connect(namespace), Migration(cluster, temporal, namespace)
     due = await create_delayed(source, "delayed")
@@ -170,7 +171,6 @@ async def test_an_update_that_spans_a_rollback_does_not_pause_its_schedule(clust
         await migrate("abort", "--yes")
 
 
-@pytest.mark.long
 async def test_an_update_that_spans_the_cutover_does_not_pause_its_schedule(cluster, temporal, namespace):
     source, migrate = await temporal.connect(namespace), Migration(cluster, temporal, namespace)
     original = await create(source, "hourly", HOUR, "SKIP", note="mine")
@@ -187,7 +187,6 @@ async def test_an_update_that_spans_the_cutover_does_not_pause_its_schedule(clus
     assert (state.paused, state.note) == (False, "mine")
 
 
-@pytest.mark.long
 async def test_chasm_schedules_with_jitter_survive_a_rollback_and_are_refused_by_an_export(cluster):
     with temporal_server(settings=CHASM) as temporal:
         namespace = temporal.create_namespace("shop")

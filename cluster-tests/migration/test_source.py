@@ -16,6 +16,8 @@ from calls import FAILURE, HOUR, Calls, activity, attributes, child, fail, finis
 from harness import PROGRAM, TIMEOUT, unique, until
 from harness.proxy import proxy
 
+pytestmark = pytest.mark.long
+
 CUTOVER = "--watch-for=1s", "--max-pause=60s", "--ignore-direct-workers"
 
 
@@ -384,7 +386,6 @@ async def test_a_deletion_that_temporal_has_not_finished_takes_effect(temporal, 
     assert (await new.client.count_workflows()).count == 0
 
 
-@pytest.mark.long
 async def test_a_backfill_that_is_starting_workflows_prevents_a_cutover(temporal, cluster, namespace):
     old = Calls(await temporal.connect(namespace))
     schedule = await old.schedule("report", timedelta(days=1), ScheduleOverlapPolicy.ALLOW_ALL)
@@ -397,7 +398,6 @@ async def test_a_backfill_that_is_starting_workflows_prevents_a_cutover(temporal
     await schedule.delete()
 
 
-@pytest.mark.long
 async def test_the_settings_of_many_task_queues_move(temporal, cluster, namespace):
     old, queues = Calls(await temporal.connect(namespace)), [f"queue-{n:03}" for n in range(300)]
     await old.start("order")

@@ -23,6 +23,8 @@ from test_lifecycle import PATIENT, Migration
 from test_older import move, with_each_api
 from test_restore import delete, refusal, restore
 
+pytestmark = pytest.mark.long
+
 # `MARKED` is as long as `CUT`, which ends within its second character.
 MARKED, CUT, REPAIRED = "支@@", "支付".encode()[:5], "支\ufffd"
 HOUR = timedelta(hours=1)

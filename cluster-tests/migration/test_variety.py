@@ -34,6 +34,8 @@ from calls import (
 )
 from harness import until
 
+pytestmark = pytest.mark.long
+
 CASES = []
 VALUES = {"Text": "two words", "Keyword": "a'b", "Int": 2**53 + 1, "Double": 0.5, "Bool": True}
 VALUES |= {"Datetime": "2030-01-02T03:04:05Z", "KeywordList": ["x", "y"]}
@@ -553,7 +555,7 @@ async def runs_of(calls):
     return {it.run_id: it.raw_info.execution async for it in calls.client.list_workflows()}
 
 
-@pytest.mark.parametrize("is_followed", [False, pytest.param(True, marks=pytest.mark.long)], ids=["before", "during"])
+@pytest.mark.parametrize("is_followed", [False, True], ids=["before", "during"])
 async def test_every_kind_of_run_moves_and_continues_as_it_would_have(temporal, cluster, namespace, is_followed):
     cluster.dynamic_config.write_text(json.dumps({key: [{"value": it}] for key, it in OPTIONAL_FEATURES.items()}))
     old, new = Calls(await temporal.connect(namespace)), Calls(await cluster.connect(namespace))

@@ -15,6 +15,8 @@ from temporalio.exceptions import ActivityError, ApplicationError
 from harness import NODES, BlockingClient, RpcError, eventually
 from monitored import documented_metrics
 
+pytestmark = pytest.mark.long
+
 ORDERS = 6
 QUEUE = "order-queue"
 # Each would break a scrape, or merge with another, if it were escaped wrongly.
@@ -211,7 +213,6 @@ def test_events_count_once_with_bounded_labels(cluster, namespace):
         client.close()
 
 
-@pytest.mark.long
 def test_the_series_of_a_deleted_namespace_end(cluster, namespace):
     """This takes three rounds of sampling."""
     assert Scrape(cluster).find(namespace=namespace)

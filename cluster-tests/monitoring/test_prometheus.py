@@ -9,6 +9,8 @@ import pytest
 from harness import NODES, eventually
 from monitored import DASHBOARD, JOB, PROBLEM_ALERTS, alert_names, dashboard_queries, documented_metrics, promtool
 
+pytestmark = pytest.mark.long
+
 # Temporal's names break these conventions, and ours follow Temporal's.
 NAMING_FINDINGS = (
     'counter metrics should have "_total" suffix',
@@ -105,7 +107,6 @@ def test_a_drained_node_is_a_warning_and_a_killed_node_an_error(cluster, prometh
     eventually(evaluated, "the rules to be evaluated")
 
 
-@pytest.mark.long
 def test_removing_a_dead_node_ends_its_series_and_its_alert(cluster, prometheus, load):
     cluster.kill(3)
     wait_for_alert(prometheus, "error", "node-unreachable")

@@ -23,6 +23,8 @@ from harness import NODES, TIMEOUT, TRANSIENT_CODES, BlockingClient, RpcError, e
 from monitored import MonitoredCluster
 from otlp import Caller, Receiver
 
+pytestmark = pytest.mark.long
+
 SERVICE = "temporal.api.workflowservice.v1.WorkflowService"
 # In payloads, queries and error messages. It must never reach the receiver.
 SECRET = "confidential"

@@ -28,7 +28,7 @@ def secured():
 
 @pytest.fixture(params=["secured", pytest.param("plain", marks=pytest.mark.long)])
 def any_cluster(request):
-    """Runs a test with TLS and an API key, and in the third tier also without."""
+    """Runs a test with TLS and an API key, and in the long tier also without."""
     return request.getfixturevalue(request.param)
 
 

@@ -14,6 +14,8 @@ import pytest
 
 from harness import PROGRAM, ROOT, TIMEOUT, Endpoint, Process, eventually, free_port, inherited_variables, is_listening
 
+pytestmark = pytest.mark.long
+
 SCRIPT = ROOT / "scripts" / "cluster"
 STEPS = ROOT / "docs" / "examples" / "steps.py"
 
@@ -92,6 +94,7 @@ def run_demo(cluster):
     return link
 
 
+@pytest.mark.ci
 def test_a_cluster_is_started_changed_stopped_and_deleted(cluster):
     assert "scripts/cluster up" in cluster("demo", succeeds=False)
     assert f"node 3: {cluster.address(3)}" in cluster("up", "--detach")

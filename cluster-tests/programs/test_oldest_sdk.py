@@ -8,6 +8,7 @@ from harness import Cluster
 from harness.temporal import CACHE_SETTINGS, older_releases, older_server
 
 
+@pytest.mark.long
 def test_the_main_features_work(go_programs):
     # The program has to work with the default settings.
     with Cluster(size=1, is_secured=False, flags={"set": None}) as cluster:

@@ -15,6 +15,8 @@ from temporalio.api.workflowservice import v1 as messages
 
 from harness import PROGRAM, TIMEOUT, Cluster, eventually, unique
 
+pytestmark = pytest.mark.long
+
 SETTINGS = (
     "system.namespaceMinRetentionLocal=1s",
     "history.retentionTimerJitterDuration=250ms",

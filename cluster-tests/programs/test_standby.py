@@ -20,6 +20,8 @@ from temporalio.api.workflowservice.v1 import (
 from harness import ROOT, TIMEOUT, Cluster, eventually, unique
 from harness.cluster import SETTINGS
 
+pytestmark = pytest.mark.long
+
 CALLBACK_INTERVAL = "component.callbacks.retryPolicy.maxInterval=2s"
 # Seconds between the checks of a wait that takes several seconds. Each check runs the CLI or reads all metrics.
 SLOW_POLL = 0.3
@@ -300,6 +302,7 @@ def test_an_unencrypted_destination_cannot_stop_a_cluster_that_has_a_key(sites, 
     primary.write("second")
 
 
+@pytest.mark.ci
 def test_a_takeover_from_a_running_primary_loses_nothing_and_other_standbys_follow_the_new_owner(sites):
     first, second = sites.standby(), sites.standby()
     first.await_problem("backups")

@@ -7,6 +7,8 @@ import subprocess
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from harness import PROGRAM, ROOT, TOOLS, Cluster, Endpoint, Process, eventually, free_port, is_listening
 
 EXAMPLE = TOOLS / "typescript"
@@ -25,6 +27,7 @@ def test_first_workflow(any_cluster):
     assert "Hello, TypeScript!" in output
 
 
+@pytest.mark.long
 def test_the_standby_pages_heartbeat_interval_keeps_an_activity_running_while_writes_pause(tmp_path):
     (tmp_path / "node_modules").symlink_to(EXAMPLE / "node_modules")
     shutil.copy(Path(__file__).with_name("heartbeats.ts"), tmp_path)

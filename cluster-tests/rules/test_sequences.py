@@ -16,6 +16,8 @@ from server import CROSS_NAMESPACE, STORED_BYTES, Client, Server
 from ways.calls import SIGNALED
 from ways.resets import reset_point
 
+pytestmark = pytest.mark.long
+
 LARGE = {"payloads": [payload(200_000)]}
 
 

@@ -23,6 +23,8 @@ from runs import TaskLost
 from server import ROLES
 from ways import NOT_WAYS, WAYS
 
+pytestmark = pytest.mark.long
+
 REFUSALS = {
     "bad": StatusCode.INVALID_ARGUMENT,
     "full": StatusCode.RESOURCE_EXHAUSTED,
@@ -39,9 +41,6 @@ WAIT, LONG_WAIT = 0.5, 2.5
 THREADS = 40
 # An overloaded Temporal loses tasks.
 FORWARDING_THREADS = 6
-# The other phases share a column with a state that CI runs, or are slow to reach.
-CI_PHASES = {f"PHASE_{it}" for it in ("COPYING", "SEALED", "EXPORT_COPYING", "EXPORT_QUIESCING", "RESTORING")}
-LONG_STATES = {it for it in STATES if it.startswith("PHASE")} - CI_PHASES
 
 
 def read_table():
@@ -63,6 +62,7 @@ def read_table():
 TABLE, MARKS = read_table()
 
 
+@pytest.mark.ci
 def test_every_way_and_state_of_the_server_has_its_cells(server):
     pool = server.api.pool
     # A unit test keeps this file equal to the server's table of calls.
@@ -91,7 +91,7 @@ def test_rule(server, temporal, stack, rule):
     run_column(Scene(server, temporal, stack), rule, RULES[rule])
 
 
-@pytest.mark.parametrize("state", [pytest.param(it, marks=[pytest.mark.long] * (it in LONG_STATES)) for it in STATES])
+@pytest.mark.parametrize("state", STATES)
 def test_state(server, temporal, stack, state):
     run_column(Scene(server, temporal, stack), *STATES[state], phase=state if state.startswith("PHASE") else None)
 

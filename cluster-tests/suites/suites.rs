@@ -29,15 +29,15 @@ mod go {
     fn ci() {
         run(&mut pytest("programs/test_go.py", "ci"));
     }
+
+    #[tier(long, in_memory, needs(go_sdk, python_sdk))]
+    fn long() {
+        run(&mut pytest("programs/test_go.py", "long"));
+    }
 }
 
 mod benchmarks {
     use super::*;
-
-    #[tier(ci, in_memory, needs(go_sdk, python_packages))]
-    fn ci() {
-        run(&mut pytest("bench", "ci"));
-    }
 
     #[tier(long, in_memory, slow, needs(go_sdk, python_packages))]
     fn long() {
@@ -48,14 +48,14 @@ mod benchmarks {
 mod oldest_sdk {
     use super::*;
 
-    #[tier(ci, in_memory, needs(oldest_go_sdk, python_packages))]
-    fn ci() {
-        run(&mut pytest("programs/test_oldest_sdk.py", "ci"));
+    #[tier(long, in_memory, needs(oldest_go_sdk, python_packages))]
+    fn long() {
+        run(pytest("programs/test_oldest_sdk.py", "long").args(["-m", "not older"]));
     }
 
     #[tier(long, in_memory, needs(older_temporal, oldest_go_sdk, python_packages, temporal_cli))]
     fn older_temporal() {
-        run(&mut pytest("programs/test_oldest_sdk.py", "long"));
+        run(pytest("programs/test_oldest_sdk.py", "long").args(["-m", "older"]));
     }
 }
 
@@ -126,9 +126,9 @@ mod containers {
 mod safeguards {
     use super::*;
 
-    #[tier(ci, in_memory, needs(python_sdk))]
-    fn ci() {
-        run(&mut pytest("programs/test_safeguards.py", "ci"));
+    #[tier(long, in_memory, needs(python_sdk))]
+    fn long() {
+        run(&mut pytest("programs/test_safeguards.py", "long"));
     }
 }
 
@@ -144,9 +144,14 @@ mod service {
 mod standby {
     use super::*;
 
-    #[tier(ci, in_memory, slow, needs(python_sdk, temporal_cli))]
+    #[tier(ci, in_memory, needs(python_sdk, temporal_cli))]
     fn ci() {
         run(&mut pytest("programs/test_standby.py", "ci"));
+    }
+
+    #[tier(long, in_memory, slow, needs(python_sdk, temporal_cli))]
+    fn long() {
+        run(&mut pytest("programs/test_standby.py", "long"));
     }
 }
 
@@ -167,19 +172,19 @@ mod upgrades {
 mod readme {
     use super::*;
 
-    #[tier(ci, in_memory, slow, needs(python_sdk))]
+    #[tier(ci, in_memory, needs(python_sdk))]
     fn ci() {
         run(&mut pytest("programs/test_cluster_script.py", "ci"));
+    }
+
+    #[tier(long, in_memory, slow, needs(python_sdk))]
+    fn long() {
+        run(&mut pytest("programs/test_cluster_script.py", "long"));
     }
 }
 
 mod aged {
     use super::*;
-
-    #[tier(ci, in_memory, slow, needs(python_sdk))]
-    fn ci() {
-        run(&mut pytest("aged", "ci"));
-    }
 
     #[tier(long, in_memory, slow, needs(python_sdk))]
     fn long() {
@@ -211,20 +216,20 @@ mod differential {
 mod migration {
     use super::*;
 
-    #[tier(ci, in_memory, slow, needs(chromium, go_sdk, nginx, python_packages, temporal_cli))]
+    #[tier(ci, in_memory, slow, needs(python_packages, temporal_cli))]
     fn ci() {
-        run(pytest("migration", "ci").arg("--ignore=cluster-tests/migration/test_drill.py"));
+        run(&mut pytest("migration", "ci"));
     }
 
     /// Beside other suites, Temporal imports so slowly that no export fits into the SDKs' deadline of 10 s.
-    #[tier(ci, alone, in_memory, slow, needs(go_sdk, python_packages, temporal_cli))]
+    #[tier(long, alone, in_memory, slow, needs(go_sdk, nginx, python_packages, temporal_cli))]
     fn drill() {
-        run(&mut pytest("migration/test_drill.py", "ci"));
+        run(pytest("migration/test_drill.py", "long").args(["-m", "not older"]));
     }
 
     #[tier(long, in_memory, slow, needs(chromium, go_sdk, nginx, python_packages, temporal_cli))]
     fn long() {
-        run(pytest("migration", "long").args(["-m", "not older"]));
+        run(pytest("migration", "long").args(["-m", "not older", "--ignore=cluster-tests/migration/test_drill.py"]));
     }
 
     #[tier(
@@ -248,7 +253,7 @@ mod migration {
 mod rules {
     use super::*;
 
-    #[tier(ci, in_memory, slow, needs(python_packages, temporal_cli))]
+    #[tier(ci, in_memory, needs(python_packages))]
     fn ci() {
         run(&mut pytest("rules", "ci"));
     }

@@ -15,7 +15,7 @@ use bristlecone_tier::tier;
 /// The task queues of the load programs.
 const QUEUES: [&str; 2] = ["restarts-go", "restarts-python"];
 
-#[tier(ci, in_memory, slow, needs(go_sdk, haproxy, python_sdk))]
+#[tier(long, in_memory, slow, needs(go_sdk, haproxy, python_sdk))]
 async fn rolling_restarts_behind_haproxy() {
     let mut deployment = Deployment::start("restarts").await;
     let rounds = if is_full() { 20 } else { 2 };

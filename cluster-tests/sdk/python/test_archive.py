@@ -16,6 +16,8 @@ from conftest import make_worker, rpc_error, until
 from harness import PROGRAM, start_dev_server
 from test_examples import output_of, running
 
+pytestmark = pytest.mark.long
+
 SETTINGS = [
     'system.namespaceMinRetentionLocal="1s"',
     'bristlecone.retentionGracePeriod="0s"',

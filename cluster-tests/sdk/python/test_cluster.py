@@ -3,6 +3,7 @@
 import asyncio
 from datetime import timedelta
 
+import pytest
 from temporalio.client import Client
 from temporalio.worker import Replayer, UnsandboxedWorkflowRunner
 
@@ -39,6 +40,7 @@ async def test_each_node_serves_clients_and_workers(clients, name):
             assert result == f"Hello, {index}!"
 
 
+@pytest.mark.long
 async def test_worker_reconnects_after_its_node_is_killed(cluster, client, name):
     """Kills and restarts node 3, the worker's only address. Meanwhile a second worker on node 1 takes over."""
     expected = [f"Hello, {n}!" for n in range(30)]

@@ -3,6 +3,7 @@
 import asyncio
 from datetime import timedelta
 
+import pytest
 from temporalio import activity, workflow
 from temporalio.worker import Worker
 
@@ -10,6 +11,8 @@ from conftest import make_worker
 from harness import start_dev_server
 from test_updates import completed_tasks, reset
 from workflows import Account
+
+pytestmark = pytest.mark.long
 
 
 @activity.defn

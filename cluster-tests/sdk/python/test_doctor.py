@@ -14,6 +14,8 @@ from conftest import NODES
 from harness import PROGRAM, TIMEOUT, Cluster, eventually, free_port, inherited_variables, start_dev_server
 from harness.preload import preload, skewed_clock
 
+pytestmark = pytest.mark.long
+
 CANARY = "canary"
 DYNAMIC_CONFIG = f"""
 limit.blobSize.warn: [{{value: 10}}]
@@ -257,7 +259,6 @@ async def test_checks_a_machine_before_its_first_start(tmp_path):
     report_until(lambda report: report.has("file-system", "warning", "tmpfs"), "--data-dir", "/dev/shm")
 
 
-@pytest.mark.long
 async def test_a_node_or_disk_that_hangs_does_not_stop_the_checks(examined, tmp_path):
     hanging_disk = preload("slow_probe", tmp_path, PROBE_DELAY_MS=3_600_000)
     assert Report("--data-dir", tmp_path / "new", environment=hanging_disk).has("fsync", "failed", "not finished")

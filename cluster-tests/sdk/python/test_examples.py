@@ -16,6 +16,8 @@ from temporalio.worker import Worker
 from conftest import NODES, until
 from harness import PROGRAM, ROOT, start_dev_server
 
+pytestmark = pytest.mark.long
+
 EXAMPLES = ROOT / "docs" / "examples"
 AGENT_LIMITS = re.findall(r"--dynamic-config-value=\S+", (ROOT / "docs" / "use" / "ai-agents.md").read_text())
 

@@ -414,6 +414,7 @@ async def test_a_workflow_is_not_taken_for_a_batch_job(client, name):
     assert (await handle.describe()).close_time is None
 
 
+@pytest.mark.long
 async def test_stops_a_running_batch(client, name):
     await start_many(client, name, 60)
     slow_job = {"visibility_query": f"TaskQueue='{name}'", "max_operations_per_second": 2}
@@ -508,6 +509,7 @@ async def test_deleting_workflows(client, worker_client, name):
     await client.get_workflow_handle(opened.id).terminate()
 
 
+@pytest.mark.long
 async def test_marking_a_namespace_deleted_does_not_remove_it(client, name):
     namespace = f"marked-{name}"
     await register(client, namespace)
@@ -533,6 +535,7 @@ async def test_marking_a_namespace_deleted_does_not_remove_it(client, name):
     await wait_for_namespace_removal(client, 60, id=by_id.id)
 
 
+@pytest.mark.long
 async def test_deleting_a_namespace_removes_all_its_rows(cluster, client, clients, name):
     namespace = f"deleted-{name}"
     await register(client, namespace)
@@ -663,6 +666,7 @@ async def wait_for_poller(client, queue, identity):
     await until(is_polled)
 
 
+@pytest.mark.long
 async def test_worker_shutdown_ends_its_polls_on_every_node(client, clients, name):
     namespace = await client.workflow_service.describe_namespace(DescribeNamespaceRequest(namespace="default"))
     if not namespace.namespace_info.capabilities.worker_poll_complete_on_shutdown:
@@ -699,6 +703,7 @@ async def test_worker_shutdown_ends_its_polls_on_every_node(client, clients, nam
         task.cancel()
 
 
+@pytest.mark.long
 async def test_worker_without_an_instance_key_can_poll_again_after_shutdown(client, name):
     sticky = TaskQueue(name=f"{name}-sticky", kind=TaskQueueKind.TASK_QUEUE_KIND_STICKY, normal_name=name)
 

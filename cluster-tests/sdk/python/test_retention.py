@@ -22,6 +22,8 @@ from test_nexus_operations import endpoint
 from test_settings import counter, server
 from test_task_queues import Echo, until_equal
 
+pytestmark = pytest.mark.long
+
 PREFIX = "bristlecone.retention."
 
 

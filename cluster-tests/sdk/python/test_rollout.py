@@ -17,6 +17,8 @@ from temporalio.worker import UnsandboxedWorkflowRunner, Worker, WorkerDeploymen
 
 from conftest import NODES, tolerating, until
 
+pytestmark = pytest.mark.long
+
 # Activities and sticky tasks that are lost with a node are retried after this time. A started workflow task keeps its
 # default timeout: a busy worker needs seconds for 50 of them, and repeated timeouts make a workflow refuse updates.
 TASK_TIMEOUT = timedelta(seconds=2)

@@ -197,6 +197,7 @@ async def test_rule_pauses_an_activity_after_failed_attempts(client, worker_clie
         assert await handle.result() == 5
 
 
+@pytest.mark.long
 async def test_rule_still_applies_after_a_node_is_killed(cluster, client, clients, name, enabled):
     """Kills and restarts node 1. The rule still applies, and paused activities stay paused."""
     await create(client, spec(name, "ActivityType = 'charge'", f"WorkflowId STARTS_WITH '{name}'"))

@@ -21,6 +21,8 @@ from harness import PROGRAM, TIMEOUT, free_port
 from test_schedules import every, greeting, wait_for_actions
 from test_settings import counter, server
 
+pytestmark = pytest.mark.long
+
 ALLOW_ALL = SchedulePolicy(overlap=ScheduleOverlapPolicy.ALLOW_ALL)
 SOFT_DELETION = "namespace soft-delete -n default --yes", "namespace undelete -n default"
 

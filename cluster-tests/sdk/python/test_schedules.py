@@ -32,6 +32,8 @@ from temporalio.service import RPCError, RPCStatusCode
 from conftest import until, wait_until_settled
 from workflows import Failing, Greeting, LastResult, Waiting
 
+pytestmark = pytest.mark.long
+
 
 def greeting(name, workflow=Greeting.run, args=("you",), **options):
     return ScheduleActionStartWorkflow(workflow, args=list(args), id=name, task_queue=name, **options)

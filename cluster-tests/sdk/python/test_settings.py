@@ -28,6 +28,8 @@ from test_operations import describe, events_of
 from test_schedules import every, greeting, wait_for_actions
 from workflows import Greeting, Retries, Timers
 
+pytestmark = pytest.mark.long
+
 
 @contextlib.asynccontextmanager
 async def server(*settings, flags=()):
@@ -176,7 +178,6 @@ async def test_limits_batch_executions_and_fairness_weight_overrides(name):
         assert (await rpc_error(set_weight("b")))[0] == RPCStatusCode.INVALID_ARGUMENT
 
 
-@pytest.mark.long
 async def test_shorter_retention_applies_to_already_closed_workflows(name):
     async with server("system.namespaceMinRetentionLocal=1s", "bristlecone.retentionGracePeriod=0s") as (client, _):
         await client.start_workflow("Idle", id="open", task_queue=name)

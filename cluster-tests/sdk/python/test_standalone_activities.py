@@ -185,6 +185,7 @@ async def test_visibility_separates_activities_from_workflows(client, worker, na
     assert not_found.value.status == RPCStatusCode.NOT_FOUND
 
 
+@pytest.mark.long
 async def test_deletion_wakes_a_waiting_caller(client, name):
     """A waiting caller sees the deletion as a termination. Repeats if the deletion arrives before the long poll."""
 
@@ -216,6 +217,7 @@ async def test_pause_and_unpause(client, worker_client, name):
         assert await handle.result() == "Hello, World!"
 
 
+@pytest.mark.long
 async def test_activities_complete_after_a_node_is_killed(cluster, client, clients, name):
     """Kills and restarts node 1 while activities are in various states. Every activity must still complete."""
     policy = RetryPolicy(initial_interval=timedelta(milliseconds=50))
@@ -304,6 +306,7 @@ async def dispatch_order(client, worker_client, queue):
     return [activity_id.rsplit("-", 1)[1] for _, activity_id in sorted(closed)]
 
 
+@pytest.mark.long
 async def test_priorities_are_strict_and_keys_are_fair(client, worker_client, name):
     # Order is strict only while leaders stay in place: a task that is claimed during a leadership transfer is retried
     # after a pause, and other tasks overtake it. CPU starvation can cause a transfer, so such a run is repeated.
@@ -316,6 +319,7 @@ async def test_priorities_are_strict_and_keys_are_fair(client, worker_client, na
     assert 8 <= order[1:41].count("few") <= 12, "the light key gets a quarter of the dispatches"
 
 
+@pytest.mark.long
 async def test_fairness_key_is_not_blocked_by_another_keys_backlog(client, clients, name):
     """One key has more tasks than the shards can offer and is rate limited. A later key must not wait behind it."""
     flood = 2_400

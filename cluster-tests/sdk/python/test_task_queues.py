@@ -11,7 +11,7 @@ from temporalio.worker import Worker
 
 import activities
 from conftest import NODES, before_restarts, make_worker, until
-from harness import PROGRAM
+from harness import PROGRAM, TIMEOUT
 from test_archive import run
 from test_deployments import Api
 from test_nexus_operations import endpoint
@@ -43,7 +43,7 @@ async def states(prefix, *flags, **options):
     return {key: (it["state"], it["total"]["backlog"], it["total"]["pollers"]) for key, it in queues.items()}
 
 
-async def until_equal(read, expected, seconds=60):
+async def until_equal(read, expected, seconds=TIMEOUT):
     found = []
 
     async def is_equal():
@@ -81,6 +81,7 @@ async def schedule_activities(api, workflow_id, queue, count, worker_key="", **a
     await api.call("respond_workflow_task_completed", **completion)
 
 
+@pytest.mark.long
 @before_restarts
 async def test_queues_with_tasks_or_pollers_are_listed_on_every_node(client, worker_client, name):
     for number in range(12):
@@ -118,6 +119,7 @@ async def test_queues_with_tasks_or_pollers_are_listed_on_every_node(client, wor
     await until_equal(lambda: states(f"{name}/eh"), {})
 
 
+@pytest.mark.long
 async def test_a_backlog_drops_when_its_tasks_vanish_although_nobody_polls(client, name):
     api = Api(client, name)
     await schedule_activities(api, f"{name}-large", name, 1200)
@@ -134,6 +136,7 @@ async def test_a_backlog_drops_when_its_tasks_vanish_although_nobody_polls(clien
     await until_equal(read, 0, REPORT_SECONDS)
 
 
+@pytest.mark.long
 @before_restarts
 async def test_each_version_has_exactly_its_own_backlog_under_a_ramp(client, name):
     api = Api(client, name)

@@ -116,6 +116,7 @@ async def test_update_with_start(client, worker, name):
     assert (await client.get_workflow_handle(name).describe()).run_id != run_id
 
 
+@pytest.mark.long
 async def test_updates_apply_once_after_a_node_is_killed(cluster, client, name, clients):
     """Sends updates while a node is down. Each must be applied exactly once."""
     async with make_worker(clients[0], name):

@@ -29,6 +29,8 @@ from conftest import NODES, until
 from harness import IS_FULL, PROGRAM, TIMEOUT, DevServer, free_port, launch_environment
 from test_settings import counter
 
+pytestmark = pytest.mark.long
+
 QUEUE = "limited"
 
 

@@ -1,7 +1,7 @@
 //! Checks that the simulation's invariants hold, and that they detect the planted bugs.
 //!
-//! `BRISTLECONE_SIM_SEEDS` sets the number of seeds of the second tier. `BRISTLECONE_SIM_BUG_SEEDS` sets how many to
-//! try for each planted bug that no scenario detects.
+//! `BRISTLECONE_SIM_SEEDS` sets the number of seeds of the long tier, which begin at `BRISTLECONE_SEED`.
+//! `BRISTLECONE_SIM_BUG_SEEDS` sets how many to try for each planted bug that no scenario detects.
 //!
 //! There is no list of regression seeds, because any change to the server changes what a seed does. A bug found by a
 //! seed is preserved as a deterministic test or as a planted bug.
@@ -19,7 +19,7 @@ use bristlecone_tier::tier;
 use parking_lot::Mutex;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_sim");
-/// The seeds of the quick tier. The second tier continues after them.
+/// The number of seeds of the quick tier.
 const QUICK_SEEDS: u64 = 2;
 /// The bugs that are searched for in runs of takeovers alone, with five times as many seeds.
 const TAKEOVER_BUGS: [Bug; 3] = [
@@ -58,9 +58,9 @@ fn invariants_hold_for_the_first_seeds() {
     assert_invariants_hold(1, QUICK_SEEDS);
 }
 
-#[tier(ci, background, slow)]
-fn invariants_hold_for_further_seeds() {
-    assert_invariants_hold(QUICK_SEEDS + 1, seeds("BRISTLECONE_SIM_SEEDS", 8));
+#[tier(long, background, slow)]
+fn invariants_hold_for_new_seeds() {
+    assert_invariants_hold(seeds("BRISTLECONE_SEED", 1), seeds("BRISTLECONE_SIM_SEEDS", 20));
 }
 
 fn assert_invariants_hold(first: u64, seeds: u64) {
@@ -76,7 +76,7 @@ fn assert_invariants_hold(first: u64, seeds: u64) {
     assert!(summary.passed(), "{}", summary.table());
 }
 
-/// In the `ci` tier, this is covered by the campaign, which runs one of its seeds twice.
+/// In the quick tier, this is covered by the campaign, which runs one of its seeds twice.
 #[tier(long, background)]
 fn same_seed_produces_same_trace() {
     let campaign = campaign(7, 1);
@@ -94,40 +94,44 @@ fn run_scenario(name: &str, flags: &[&str]) -> Output {
     output.expect("the program runs")
 }
 
-#[tier(ci, background, slow)]
-fn scenarios_pass() {
-    let names = Mutex::new(scenarios::ALL.iter().map(|(name, _)| *name).collect::<BTreeSet<_>>());
-    let next = || names.lock().pop_first();
-    // This test is often the last one that runs, so it must use all cores.
+/// Checks each case, on all cores, and reports every failure.
+fn check_all<T: Send>(cases: impl IntoIterator<Item = T>, failure_of: impl Fn(T) -> Option<String> + Sync) {
+    let cases = Mutex::new(Vec::from_iter(cases));
+    let next = || cases.lock().pop();
+    let failures = Mutex::new(Vec::new());
     thread::scope(|scope| {
         for _ in 0..cores() {
             scope.spawn(|| {
-                while let Some(name) = next() {
-                    let output = run_scenario(name, &[]);
-                    assert!(
-                        output.status.success(),
-                        "{name}: {}",
-                        String::from_utf8_lossy(&output.stderr)
-                    );
+                while let Some(case) = next() {
+                    let failure = failure_of(case);
+                    failures.lock().extend(failure);
                 }
             });
         }
     });
+
+    let failures = failures.into_inner();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[tier(ci, background, slow)]
+fn scenarios_pass() {
+    let names: BTreeSet<&str> = scenarios::ALL.iter().map(|(name, _)| *name).collect();
+    check_all(names, |name| {
+        let output = run_scenario(name, &[]);
+        (!output.status.success()).then(|| format!("{name}: {}", String::from_utf8_lossy(&output.stderr)))
+    });
 }
 
 /// Tests the scenarios and not the server.
-#[tier(long, background, slow)]
+#[tier(ci, background, slow)]
 fn scenarios_detect_their_planted_bugs() {
-    let mut missed = Vec::new();
-    for &(name, bug) in scenarios::ALL {
-        let Some(bug) = bug else { continue };
+    let pairs = scenarios::ALL.iter().filter_map(|&(name, bug)| Some((name, bug?)));
+    check_all(pairs, |(name, bug)| {
         let output = run_scenario(name, &["--plant", &bug.name()]);
         let errors = String::from_utf8_lossy(&output.stderr);
-        if !errors.contains("violated") {
-            missed.push(format!("{name} does not detect {bug:?}: {errors}"));
-        }
-    }
-    assert!(missed.is_empty(), "{missed:#?}");
+        (!errors.contains("violated")).then(|| format!("{name} does not detect {bug:?}: {errors}"))
+    });
 }
 
 #[tier(long, background, slow)]

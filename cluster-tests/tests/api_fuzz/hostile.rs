@@ -86,7 +86,7 @@ struct Attack {
     window: u32,
 }
 
-#[tier(ci, alone, slow, needs(cgroups))]
+#[tier(long, alone, slow, needs(cgroups))]
 async fn hostile_callers_harm_nobody_else() {
     let seed = mode::seed();
     let time = Duration::from_secs(setting("BRISTLECONE_FUZZ_SECONDS", if is_full() { 600 } else { 15 }));

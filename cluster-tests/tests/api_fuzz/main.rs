@@ -74,7 +74,7 @@ const ACCEPTING_PERCENT_MIN: usize = 70;
 /// An RPC that has accepted no request yet gets at least this many, so that short runs also get past its validation.
 const ATTEMPTS_MIN: usize = 40;
 
-#[tier(ci, slow)]
+#[tier(long, slow)]
 async fn no_request_harms_the_cluster() {
     let seed = mode::seed();
     let inputs = setting("BRISTLECONE_FUZZ_INPUTS", if is_full() { 2_000 } else { 10 });

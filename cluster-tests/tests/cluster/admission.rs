@@ -48,7 +48,7 @@ macro_rules! outcome {
 
 type Outcome<'a> = LocalBoxFuture<'a, Result<(), Status>>;
 
-#[tier(ci)]
+#[tier(long)]
 async fn rejected_calls_do_not_use_up_the_nodes_rate_limit() {
     let mut cluster = Cluster::unstarted("admission", 1);
     let config = cluster.node(1).dir.with_file_name("dynamic.yaml");
@@ -167,7 +167,7 @@ async fn flood<'a>(api: &Api, (message, setting): (&str, &str), send: impl Fn() 
         .expect("the quiet namespace is served");
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn waiting_calls_end_on_every_node_when_their_namespace_is_deleted() {
     const NAME: &str = "recreated";
     let mut cluster = Cluster::unstarted("deleted-waits", 3);

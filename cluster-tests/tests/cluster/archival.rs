@@ -261,8 +261,6 @@ async fn a_corrupt_run_is_kept_and_does_not_hold_up_the_others() {
     .await;
 }
 
-/// In the `ci` tier, this is covered by the outage test in this file and the simulation scenario
-/// `archival-under-faults`.
 #[tier(long, slow, needs(azurite, minio, seaweedfs, temporal_cli))]
 async fn no_run_is_lost_when_the_store_stops_and_a_leader_is_killed_in_mid_upload() {
     fail_over(&ObjectStore::s3().await).await;

@@ -126,7 +126,7 @@ async fn histories_are_read_from_the_archive_after_retention() {
     assert_eq!(code(list_page(&api, "", Bytes::new()).await), Code::InvalidArgument);
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn records_are_listed_and_the_archive_is_verified_and_exported() {
     let mut cluster = Cluster::unstarted("archived-records", 1);
     let uri = archival::shared_directory(&mut cluster);
@@ -190,7 +190,7 @@ async fn records_are_listed_and_the_archive_is_verified_and_exported() {
     assert_verified_and_exported(&histories, &records, &namespace_id);
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn an_encrypted_archive_is_readable_only_with_its_key() {
     let mut cluster = Cluster::unstarted("encrypted-archive", 1);
     let uri = archival::shared_directory(&mut cluster);
@@ -260,12 +260,11 @@ async fn an_encrypted_archive_is_readable_only_with_its_key() {
     .await;
 }
 
-#[tier(ci, needs(minio))]
+#[tier(long, needs(minio))]
 async fn a_large_history_is_paged_from_a_cloud_store() {
     read_from(&ObjectStore::s3().await, if mode::is_full() { 90 } else { 6 }).await;
 }
 
-/// In the `ci` tier, this is covered by the same test with S3.
 #[tier(long, needs(azurite, seaweedfs))]
 async fn a_large_history_is_paged_from_azure_and_gcs() {
     read_from(&ObjectStore::azure().await, 6).await;

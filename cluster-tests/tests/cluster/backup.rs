@@ -25,7 +25,7 @@ use super::{assert_error, assert_success, json, status_with_leaders, stderr, std
 
 const QUEUE: &str = "backup";
 
-#[tier(ci)]
+#[tier(long)]
 async fn manual_backups_are_incremental_and_encrypted() {
     let mut cluster = Cluster::unstarted("backup-run", 3);
     let store = ObjectStore::directory();
@@ -113,7 +113,6 @@ async fn manual_backups_are_incremental_and_encrypted() {
     wait_error(&cluster, &["run", "--detach"], "different backup keys").await;
 }
 
-/// In the `ci` tier, this is covered by the simulation scenarios `restore-under-faults` and `point-while-log-fails`.
 #[tier(long, slow, needs(go_sdk, minio))]
 async fn continuous_backup_survives_failovers_and_an_outage() {
     let mut cluster = Cluster::unstarted("backup-continuous", 3);
@@ -199,7 +198,7 @@ async fn continuous_backup_survives_failovers_and_an_outage() {
     assert!(backups.verify_all() >= 2);
 }
 
-#[tier(ci, idle, slow)]
+#[tier(long, idle, slow)]
 async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes() {
     let mut cluster = Cluster::unstarted("backup-gap", 1);
     let store = ObjectStore::directory();
@@ -293,7 +292,7 @@ async fn a_schedule_idles_cheaply_recovers_from_a_gap_follows_the_key_and_prunes
     assert!(backups.verify_all() >= 1);
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_copy_of_the_disks_is_reported_and_spoils_no_backup() {
     let (mut cluster, _store, backups) = single_node("backup-copy", &[]).await;
     backups.run(&cluster, &[]).await;
@@ -314,7 +313,7 @@ async fn a_copy_of_the_disks_is_reported_and_spoils_no_backup() {
     assert_eq!(restored_workflows(&backups).await, 12);
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn damage_is_found_reported_and_replaced() {
     let port = free_port();
     let (cluster, store, backups) = single_node("backup-damage", &[&format!("--metrics-port={port}")]).await;
@@ -422,7 +421,6 @@ async fn schedule_changes_are_guarded_and_old_bases_expire() {
     .await;
 }
 
-/// In the `ci` tier, this is covered by the simulation scenario `backup-in-restricted-store`.
 #[tier(long, needs(minio))]
 async fn a_node_without_access_stops_no_backup_even_as_the_coordinator() {
     let mut cluster = Cluster::unstarted("backup-access", 3);
@@ -488,7 +486,7 @@ async fn a_node_without_access_stops_no_backup_even_as_the_coordinator() {
     assert_eq!(backups.verify_all(), 1);
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn a_clean_stop_stores_a_last_restore_point() {
     for count in [1, 3] {
         let mut cluster = Cluster::unstarted("backup-stop", count);
@@ -511,7 +509,7 @@ async fn a_clean_stop_stores_a_last_restore_point() {
     }
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn nodes_that_stop_one_by_one_acknowledge_no_write_after_the_last_restore_point() {
     let mut cluster = Cluster::start("backup-staggered", 3).await;
     let store = ObjectStore::directory();

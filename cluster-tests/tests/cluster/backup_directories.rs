@@ -48,7 +48,7 @@ async fn a_destination_that_cannot_last_is_refused() {
     assert!(stderr(&relative).contains("absolute path"), "{relative:?}");
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn backups_to_the_first_nodes_directory_continue_after_two_nodes_join() {
     let mut cluster = Cluster::unstarted("backup-growth", 3);
     for number in cluster.numbers() {

@@ -29,7 +29,7 @@ use tonic::{Code, Status};
 use super::assert_success;
 use super::quarantine::expect_quarantined;
 
-#[tier(ci)]
+#[tier(long)]
 async fn batch_processes_each_workflow_once() {
     // Start enough workflows that a job needs several pages to list them.
     let workflows = if is_full() { 2_500 } else { 130 };
@@ -44,7 +44,7 @@ async fn batch_processes_each_workflow_once() {
     workers.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn job_is_quarantined_if_its_node_keeps_crashing() {
     const JOBS: [&str; 2] = ["one", "two"];
     let mut cluster = Cluster::unstarted("job-crashes", 1);

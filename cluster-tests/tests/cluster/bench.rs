@@ -31,7 +31,6 @@ const SCENARIOS: [(&str, u64, &[&str]); 18] = [
     ("schedules", 20, &["--lead", "5s", "--within", "3s"]),
 ];
 
-/// In the `ci` tier, this is covered by the Go SDK's benchmark.
 #[tier(long, slow)]
 async fn every_scenario_runs_without_errors() {
     let cluster = Cluster::start("bench", 3).await;

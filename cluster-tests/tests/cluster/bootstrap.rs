@@ -50,7 +50,7 @@ async fn attributes(cluster: &Cluster, namespace: &str) -> BTreeMap<String, i32>
     response.into_inner().custom_attributes.into_iter().collect()
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn default_namespace_is_created_once_after_failed_first_start() {
     let mut cluster = Cluster::unstarted("bootstrap-once", 1);
     // The first start creates the cluster's metadata, and then fails to write its identity.

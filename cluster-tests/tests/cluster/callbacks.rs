@@ -150,7 +150,7 @@ async fn callbacks_arrive_or_fail_visibly() {
     assert!(!logs.contains(SECRET));
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_clone_reaches_nothing_until_it_is_allowed_to_and_its_backups_say_what_it_is() {
     let (receiver, port) = Receiver::start().await;
     let base = format!("http://127.0.0.1:{port}");

@@ -26,8 +26,6 @@ pub(super) const QUEUE: &str = "exports";
 /// The fairness key of each activity that has been scheduled and not terminated, by activity id.
 pub(super) type Open = BTreeMap<String, &'static str>;
 
-/// In the `ci` tier, this is covered by `a_concurrency_limit_holds_across_splits` and the simulation scenario
-/// `limit-across-failovers`.
 #[tier(long)]
 async fn limits_hold_when_the_broker_and_a_shard_leader_are_killed() {
     let mut cluster = Cluster::unstarted("concurrency", 3);

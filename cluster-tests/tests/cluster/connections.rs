@@ -9,7 +9,7 @@ use futures::future::join_all;
 
 /// A burst of cancelled calls must not close the connection, which would fail the calls still in flight. This is a
 /// regression test for a bug that the overload test of `scripts/faults` found.
-#[tier(ci)]
+#[tier(long)]
 async fn cancelled_calls_do_not_close_the_connection() {
     let mut cluster = Cluster::start("given-up", 1).await;
     let patient = Api::once(&cluster.address(1)).with_timeouts(Duration::from_secs(30), Duration::ZERO);

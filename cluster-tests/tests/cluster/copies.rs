@@ -104,7 +104,7 @@ fn seed_each_other(cluster: &mut Cluster) {
     }
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn copies_exit_and_originals_lose_nothing() {
     let mut originals = Cluster::start("originals", 3).await;
     let places = NODES.map(|number| originals.node(number).location.clone());
@@ -141,8 +141,6 @@ async fn copies_exit_and_originals_lose_nothing() {
     assert_workflows_exist(&mut copies, &["before".to_string()]).await;
 }
 
-/// In the `ci` tier, this is covered by `copies_exit_and_originals_lose_nothing` and the simulation scenario
-/// `copies-of-different-times`.
 #[tier(long, idle)]
 async fn a_copy_that_is_ahead_of_the_majority_repairs_itself() {
     let mut originals = Cluster::start("ahead", 3).await;
@@ -180,7 +178,6 @@ async fn a_copy_that_is_ahead_of_the_majority_repairs_itself() {
     copies.assert_equal_replicas().await;
 }
 
-/// In the `ci` tier, this is covered by `copies_exit_and_originals_lose_nothing`.
 #[tier(long, idle)]
 async fn paused_node_is_not_displaced_and_nodes_can_change_address() {
     let mut cluster = Cluster::start("moves", 3).await;

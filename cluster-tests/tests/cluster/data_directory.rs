@@ -199,7 +199,7 @@ async fn first_start_rejects_conflicting_files() {
     assert_fails(node, node.command(), &link, "No such file").await;
 }
 
-#[tier(ci, idle, needs(file_permissions))]
+#[tier(long, idle, needs(file_permissions))]
 async fn reports_missing_permission() {
     // Drop the capabilities that let root ignore file permissions.
     let capabilities = "-dac_override,-dac_read_search";
@@ -341,7 +341,7 @@ fn cleaning_a_local_cluster_keeps_other_files() {
 }
 
 /// On a busy machine, the script can look at its child before that has executed the server.
-#[tier(ci, idle)]
+#[tier(long, idle)]
 fn a_local_node_that_is_slow_to_launch_is_not_reported_as_exited() {
     let mut cluster = Cluster::unstarted("slow-launch", 1);
     let dir = cluster.node(1).dir.clone();

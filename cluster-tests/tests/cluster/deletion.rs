@@ -25,7 +25,7 @@ const PAGE: Page<Vec<&str>> = Page {
     parse: commands,
 };
 
-#[tier(ci)]
+#[tier(long)]
 async fn a_deleted_workflow_is_erased_from_the_nodes_and_the_backups() {
     let [erase] = PAGE.section("Erase it from the cluster");
     let [full_backup, prune] = PAGE.section("Erase it from the backups");
@@ -120,7 +120,7 @@ async fn a_deleted_workflow_is_erased_from_the_nodes_and_the_backups() {
     assert_eq!(missing.code(), tonic::Code::NotFound);
 }
 
-#[tier(ci, idle, needs(minio))]
+#[tier(long, idle, needs(minio))]
 async fn a_workflow_that_is_deleted_during_its_upload_is_erased_from_the_archive() {
     let [delete_archived] = PAGE.section("Erase it from an archive");
     let store = ObjectStore::s3().await;

@@ -102,7 +102,7 @@ async fn assert_kept(cluster: &Cluster, id: &str) {
 }
 
 /// The nodes are set up like the pods of a StatefulSet: one port, and one name for all of their addresses.
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
     let mut cluster = without_roles("together", 3);
     let port = free_port();
@@ -189,7 +189,7 @@ async fn one_command_line_survives_late_dns_a_lost_disk_and_new_addresses() {
     }
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn inconsistent_command_lines_form_no_cluster() {
     let mut cluster = without_roles("inconsistent", 3);
     let [a, b, c] = [1, 2, 3].map(|number| cluster.node(number).location.internal.clone());
@@ -267,7 +267,7 @@ async fn bootstrap_flag_does_not_serve_a_second_cluster() {
     wait_rejects_clients(&cluster, 1, "is expected at this address").await;
 }
 
-#[tier(ci, idle, needs(ipv6))]
+#[tier(long, idle, needs(ipv6))]
 async fn development_directory_grows_into_an_ipv6_cluster_and_leaves_it() {
     needs::assert_declared("ipv6");
     TcpListener::bind("[::1]:0").expect("listen on the IPv6 loopback address");
@@ -309,7 +309,7 @@ async fn development_directory_grows_into_an_ipv6_cluster_and_leaves_it() {
     );
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn probes_and_signals_work_while_storage_opens() {
     let mut cluster = without_roles("opening", 1);
     start_dev(cluster.node(1)).await;

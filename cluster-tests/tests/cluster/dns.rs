@@ -22,7 +22,7 @@ fn with_host(host: &str, address: &str) -> String {
     address.replace("127.0.0.1", host)
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn nodes_connect_despite_dns_failures() {
     let mut cluster = Cluster::unstarted("names", 2);
     let [first, second] = [1, 2].map(|number| {

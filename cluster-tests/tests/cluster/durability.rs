@@ -220,7 +220,6 @@ async fn start_workflows(addresses: &[String], prefix: &str, count: usize, input
     ids
 }
 
-/// In the `ci` tier, this is covered by `corrupt_log_is_detected` and the simulation scenario `repair-with-power-cuts`.
 #[tier(long, idle)]
 async fn corruption_on_one_node_loses_no_acknowledged_write() {
     let full = is_full();
@@ -344,7 +343,7 @@ async fn rejects_removal_that_would_break_a_quorum() {
     .await;
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn failed_join_does_not_prevent_a_quorum() {
     let mut cluster = Cluster::start("ghost", 3).await;
     let seeds = vec![cluster.node(1).location.internal.clone()];

@@ -72,7 +72,7 @@ fn make_fifo(path: &Path) {
     mknodat(CWD, path, FileType::Fifo, Mode::RWXU, 0).expect("created");
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
     let (_reader, writer) = full_pipe();
     let blocked = || Stdio::from(writer.try_clone().expect("cloned"));
@@ -102,7 +102,7 @@ async fn output_that_fails_or_blocks_stops_neither_a_node_nor_its_exit() {
     .await;
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_stalled_log_drops_lines_and_reports_them_when_it_recovers() {
     let (mut cluster, port) = single("stalled-log");
     let node = cluster.node(1);
@@ -134,7 +134,7 @@ async fn a_stalled_log_drops_lines_and_reports_them_when_it_recovers() {
     assert!(node.stop().await.success());
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn bad_connections_cannot_flood_the_log() {
     let (mut cluster, port) = single("log-flood");
     let node = cluster.node(1);
@@ -162,7 +162,7 @@ async fn bad_connections_cannot_flood_the_log() {
     assert!(log.lines().count() - before < 200 && log.contains("stopped"), "{log}");
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn dynamic_configuration_reloads_on_content_change_and_survives_bad_files() {
     let limit = |bytes: u32| format!("limit.maxIDLength: [{{value: {bytes}}}]\n");
     type Replace = fn(&Path);
@@ -216,7 +216,7 @@ async fn dynamic_configuration_reloads_on_content_change_and_survives_bad_files(
     .await;
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn blocking_or_endless_configuration_file_does_not_hang_the_node() {
     let (mut cluster, _) = single("hung-file");
     let node = cluster.node(1);

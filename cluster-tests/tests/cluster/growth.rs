@@ -20,8 +20,6 @@ const WORKFLOWS: usize = 32 * SHARDS;
 const BYTES: usize = 128 << 10;
 const RATE: &str = "16mbit";
 
-/// In the `ci` tier, this is covered by `moves::leaders_crash_while_shards_move`, the growth test in `placement` and
-/// the simulation scenario `replace-all-nodes`.
 #[tier(long, alone, slow, needs(root, tc))]
 async fn three_nodes_join_and_the_first_three_leave_at_once() {
     let mut cluster = Cluster::on_machines("growth", 3);

@@ -13,7 +13,7 @@ use bristlecone_tier::tier;
 
 use super::{assert_success, stdout, wait_cli_success};
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn an_idle_node_is_unready_until_every_peer_resolves_its_new_address() {
     let mut cluster = Cluster::unstarted("stale-names", 3);
     let port = free_port();
@@ -66,7 +66,7 @@ async fn an_idle_node_is_unready_until_every_peer_resolves_its_new_address() {
     wait_cli_success(&cluster, 2, &["health"]).await;
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_file_that_would_stop_a_restart_makes_the_cluster_unhealthy() {
     let mut cluster = Cluster::secured("bad-files", 1);
     let certs = cluster.certs().clone();

@@ -94,7 +94,7 @@ async fn a_run_cannot_be_reached_through_a_namespace_that_shares_its_slot() {
     super::assert_success(&cluster.command(1, "visibility", &["verify"]));
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn lagging_node_does_not_reject_new_metadata() {
     let mut cluster = Cluster::start("stale-metadata", 3).await;
     let leader = cluster.leader(META_GROUP).await;

@@ -192,7 +192,7 @@ async fn a_long_run_is_reset_archived_and_deleted_beside_other_workflows() {
     }
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn a_staged_reset_outlasts_its_call_is_shared_by_requests_and_takes_over_a_permit() {
     let (cluster, api) = cluster("slow-reset", 1, &["--set=bristlecone.resetChunkEvents=1"]).await;
     assert_success(&cluster.command(
@@ -319,7 +319,7 @@ async fn a_staged_reset_reapplies_a_chain_of_runs_and_remembers_cold_ids() {
     );
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_workflow_task_outlasts_its_timeout_while_its_worker_pages() {
     const TIMEOUT: Duration = Duration::from_secs(4);
     const PAGES: u32 = 25;

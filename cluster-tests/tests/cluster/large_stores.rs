@@ -24,7 +24,7 @@ const CALLS: usize = 20;
 /// Rows and bytes. One pass over the runs of the large store would read at least twice as many.
 const JOB_READS_MAX: [f64; 2] = [1_000.0, 100_000.0];
 
-#[tier(ci, idle, slow)]
+#[tier(long, idle, slow)]
 async fn reads_do_not_grow_with_the_store() {
     let (small, large) = tokio::join!(measure(RUNS), measure(10 * RUNS));
     println!("rows and bytes read: {small:?} from the small store, {large:?} from the large one");

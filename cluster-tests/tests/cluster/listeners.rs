@@ -37,7 +37,7 @@ const UNFINISHED: [&[u8]; 4] = [
     b"GET /metrics HTTP/1.1\r\nHost: a\r\n",
 ];
 
-#[tier(ci)]
+#[tier(long)]
 async fn unread_resets_take_little_memory() {
     let mut cluster = Cluster::start("unread-resets", 1).await;
     let address = cluster.address(1);
@@ -67,7 +67,7 @@ async fn unread_resets_take_little_memory() {
     assert!(grown.is_some_and(|mib| mib < 100), "the node grew by {grown:?} MiB");
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     let mut cluster = Cluster::unstarted("floods", 2);
     let port = free_port();
@@ -150,7 +150,7 @@ async fn floods_lock_out_neither_clients_nor_peers_nor_probes() {
     }
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn operators_are_served_while_every_connection_is_busy() {
     let mut cluster = Cluster::unstarted("busy", 1);
     cluster.node(1).open_files = Some(OPEN_FILES);
@@ -179,7 +179,7 @@ async fn operators_are_served_while_every_connection_is_busy() {
     assert!(Http2::connect(&address).await.is_served(1).await);
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn unfinished_handshakes_are_closed_on_every_port() {
     // The second node has no cluster to join, and waits for an operator on its API port.
     let mut cluster = Cluster::unstarted("handshakes", 2);
@@ -229,7 +229,7 @@ async fn unfinished_handshakes_are_closed_on_every_port() {
         .expect("hung scrapers do not block probes");
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn accept_errors_cause_no_busy_loop_or_exit() {
     let server = DevServer::start(&[]).await;
     let limit = getrlimit(Resource::Nofile).maximum;
@@ -269,7 +269,7 @@ async fn accept_errors_cause_no_busy_loop_or_exit() {
     );
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn old_connection_gets_goaway_and_its_calls_finish() {
     let mut cluster = Cluster::unstarted("age", 1);
     let port = free_port();
@@ -320,7 +320,7 @@ async fn old_connection_gets_goaway_and_its_calls_finish() {
     assert!(metric(port, "listener_goaways{reason=\"age\"}").await >= Some(4.0));
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn idle_and_dead_connections_are_closed() {
     let idle = async {
         let server = DevServer::start(&["frontend.keepAliveMaxConnectionIdle=1"]).await;
@@ -336,7 +336,7 @@ async fn idle_and_dead_connections_are_closed() {
     within_limit("both connections", CLOSE_TIMEOUT, async { tokio::join!(idle, dead) }).await;
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_stopping_node_finishes_calls_within_the_drain_time() {
     let finished = async {
         // The drain duration is longer than the test's timeout. The test therefore fails if the node waits for idle

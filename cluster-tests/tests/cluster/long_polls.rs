@@ -20,7 +20,7 @@ use super::{assert_success, status_with_leaders, wait_cli_success};
 /// Longer than the Python SDK retries a call.
 const BEYOND_RETRIES: Duration = Duration::from_secs(11);
 
-#[tier(ci, idle, slow, needs(go_sdk, python_sdk))]
+#[tier(long, idle, slow, needs(go_sdk, python_sdk))]
 async fn waiting_clients_outlast_leader_changes_a_lost_quorum_and_their_node() {
     let mut cluster = Cluster::secured("long-polls", 3);
     let certs = cluster.certs().clone();

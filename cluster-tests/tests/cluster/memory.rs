@@ -47,7 +47,6 @@ fn rejects_too_small_limit() {
     );
 }
 
-/// In the `ci` tier, this is covered by `memory::queues` and `hostile` in the API fuzzer.
 #[tier(long, alone, slow)]
 async fn nodes_stay_below_the_limit_and_serve_an_honest_client_under_attack() {
     let mut cluster = Cluster::unstarted("memory", 3);

@@ -17,7 +17,6 @@ use bristlecone_tier::tier;
 /// The number of workflows that start just before each kill, and again just after it.
 const ORDERS_PER_BATCH: usize = 5;
 
-/// In the `ci` tier, this is covered by the simulation scenario `nexus-one-outcome`.
 #[tier(long, slow, needs(go_sdk, python_sdk))]
 async fn each_operation_has_one_outcome_while_nodes_are_killed() {
     let mut cluster = Cluster::unstarted("nexus-failover", 3);

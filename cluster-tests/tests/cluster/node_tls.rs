@@ -182,7 +182,7 @@ async fn intruders_learn_nothing_and_change_nothing() {
     assert!(!output.contains(&token) && !output.contains(expiring));
 }
 
-#[tier(ci, slow, needs(go_sdk))]
+#[tier(long, slow, needs(go_sdk))]
 async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
     let mut cluster = Cluster::first_members("node-tls-rotation", 3);
     let token = generate_token();
@@ -262,7 +262,7 @@ async fn renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node() {
     wait_members(&cluster, 3, "built-in").await;
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_plaintext_cluster_turns_tls_on_and_off() {
     let mut cluster = Cluster::first_members("node-tls-convert", 3);
     cluster.start_all();
@@ -315,7 +315,7 @@ async fn a_plaintext_cluster_turns_tls_on_and_off() {
     wait_members(&cluster, 3, "off").await;
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_development_directory_grows_into_a_cluster_with_tls() {
     let mut cluster = Cluster::unstarted("node-tls-dev", 2);
     let token = generate_token();

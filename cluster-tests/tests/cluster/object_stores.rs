@@ -32,7 +32,6 @@ async fn s3_holds_archives_and_backups() {
     assert_error(&untrusted.expect("run the CLI"), "name its CA in AWS_CA_BUNDLE");
 }
 
-/// In the `ci` tier, this is covered by `s3_holds_archives_and_backups`.
 #[tier(long, needs(azurite))]
 async fn azure_holds_archives_and_backups() {
     let store = ObjectStore::azure().await;
@@ -44,7 +43,6 @@ async fn azure_holds_archives_and_backups() {
     exercise(&store, &store.uri("backups?env=sas"), wrong, None).await;
 }
 
-/// In the `ci` tier, this is covered by `s3_holds_archives_and_backups`.
 #[tier(long, needs(seaweedfs))]
 async fn gcs_holds_archives_and_backups() {
     let store = ObjectStore::gcs().await;
@@ -56,7 +54,7 @@ async fn gcs_holds_archives_and_backups() {
     exercise(&store, &store.uri("backups"), wrong, Some("it overwrote an object")).await;
 }
 
-#[tier(ci, idle, needs(seaweedfs))]
+#[tier(long, idle, needs(seaweedfs))]
 async fn a_store_that_lets_concurrent_creates_win_is_reported_and_still_holds_backups() {
     let store = ObjectStore::racy_s3().await;
     let uri = store.uri("backups");

@@ -15,7 +15,7 @@ use bristlecone_tier::tier;
 
 use super::{assert_error, assert_success, json, status_with_leaders, wait_cli_success};
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn cli_prints_tables_json_and_exit_codes() {
     let mut cluster = Cluster::start("codes", 3).await;
     // The CLI also checks replication lag, so it may report health later than `Cluster::start` returns.
@@ -120,7 +120,7 @@ async fn cli_prints_tables_json_and_exit_codes() {
     assert!(cluster.id_of(3).await > lost);
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn leaders_are_transferred_and_drained() {
     let mut cluster = Cluster::start("drain", 3).await;
     let status = status_with_leaders(&cluster).await;
@@ -172,7 +172,7 @@ async fn leaders_are_transferred_and_drained() {
     .await;
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn dynamic_configuration_is_reloaded() {
     let mut cluster = Cluster::start("dynamic", 1).await;
     assert!(cluster.node(1).stop().await.success());

@@ -22,7 +22,7 @@ use super::{wait_cli_done, wait_cli_error, wait_cli_success, wait_error};
 const WORKFLOWS: i64 = 30;
 const ZONES: [&str; 3] = ["zone=a", "zone=b", "zone=c"];
 
-#[tier(ci, slow)]
+#[tier(long, slow)]
 async fn growing_from_three_to_six_nodes_splits_and_spreads_once_unfrozen() {
     let mut cluster = Cluster::located("placement-growth", &ZONES.repeat(2));
     let mut admin = start(&mut cluster).await;
@@ -127,7 +127,7 @@ async fn growing_from_three_to_six_nodes_splits_and_spreads_once_unfrozen() {
     cluster.assert_equal_replicas().await;
 }
 
-#[tier(ci, idle, slow)]
+#[tier(long, idle, slow)]
 async fn a_dead_node_is_rebuilt_in_its_zone_and_is_used_again_when_it_returns() {
     let mut cluster = Cluster::located("placement-rebuild", &["zone=a", "zone=b", "zone=c", "zone=c"]);
     let mut admin = start(&mut cluster).await;
@@ -188,7 +188,7 @@ async fn a_dead_node_is_rebuilt_in_its_zone_and_is_used_again_when_it_returns() 
     cluster.assert_equal_replicas().await;
 }
 
-#[tier(ci, idle, slow)]
+#[tier(long, idle, slow)]
 async fn shards_split_for_cores_and_a_forced_factor_of_one_applies_under_a_freeze() {
     let mut cluster = Cluster::located("placement-cores", &ZONES);
     for number in cluster.numbers() {

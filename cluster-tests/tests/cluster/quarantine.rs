@@ -131,7 +131,7 @@ async fn a_step_over_a_storage_limit_affects_only_its_own_workflow() {
     assert!(!log.contains("batch exceeds a storage limit"), "{log}");
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn corrupt_entities_are_quarantined_and_can_be_deleted() {
     const WORKFLOWS: [&str; 5] = [
         "bad-record",

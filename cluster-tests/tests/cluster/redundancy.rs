@@ -19,7 +19,7 @@ use super::{assert_error, stdout, wait_cli_done};
 /// A call's deadline. An error that comes back at all has not waited for it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn one_node_grows_to_three_safely_and_a_lost_node_is_reported() {
     let (mut cluster, port) = unstarted_with_metrics("under-replicated");
     cluster.node(1).start().expect("spawn the server");
@@ -79,7 +79,7 @@ async fn one_node_grows_to_three_safely_and_a_lost_node_is_reported() {
     wait_for_metrics(port, &[("cluster_failures_tolerated", 0.0)]).await;
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_lost_quorum_is_reported_everywhere() {
     let (mut cluster, port) = unstarted_with_metrics("quorum-lost");
     cluster.start_all();

@@ -38,7 +38,7 @@ async fn rejects_node_of_another_cluster() {
     ours.wait_healthy().await;
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn rejects_another_cluster_at_a_members_address() {
     let mut ours = Cluster::start("two", 3).await;
     let location = ours.node(3).location.clone();
@@ -130,7 +130,7 @@ async fn rejects_foreign_data_directories() {
     cluster.forget(twin);
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn survives_garbage_on_every_port() {
     let mut cluster = Cluster::start("garbage", 3).await;
     let mut random = rand::rngs::StdRng::seed_from_u64(7);

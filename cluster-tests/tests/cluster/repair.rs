@@ -27,7 +27,7 @@ const FLIPPED_BYTE: u64 = 20;
 const DAMAGED: &str = "the state store is damaged";
 const REPAIRED: &str = "the state store was repaired";
 
-#[tier(ci, slow)]
+#[tier(long, slow)]
 async fn damage_is_found_and_repaired_under_load() {
     let mut cluster = Cluster::secured("repair", 3);
     for number in cluster.numbers() {
@@ -103,8 +103,6 @@ async fn damage_is_found_and_repaired_under_load() {
     assert_eq!(members.len(), 3, "a node got a new id");
 }
 
-/// In the `ci` tier, this is covered by `damage_is_found_and_repaired_under_load` and the simulation scenario
-/// `repair-with-power-cuts`.
 #[tier(long)]
 async fn repair_is_reported_and_survives_a_kill() {
     let mut cluster = Cluster::unstarted("repair-kill", 3);

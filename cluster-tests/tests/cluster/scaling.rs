@@ -52,8 +52,6 @@ fn every_section_with_commands_is_tested() {
     assert_eq!(PAGES.titles(), SECTIONS);
 }
 
-/// In the `ci` tier, this is covered by the dead-node test in `placement` and the simulation scenario
-/// `backup-between-distant-nodes`.
 #[tier(long, slow)]
 async fn a_cluster_over_three_regions_grows_as_documented() {
     let mut cluster = Cluster::located("scaling", &PLACES);

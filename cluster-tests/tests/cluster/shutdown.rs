@@ -204,7 +204,7 @@ impl Backlog {
     }
 }
 
-#[tier(ci, in_memory)]
+#[tier(long, in_memory)]
 async fn stops_never_strand_an_activity() {
     let (mut cluster, _) = start_with_probes("strand", 3, &[]).await;
     let mut backlog = Backlog {
@@ -295,7 +295,7 @@ async fn raw(channel: &Channel) -> Grpc<Channel> {
     grpc
 }
 
-#[tier(ci, idle, in_memory)]
+#[tier(long, idle, in_memory)]
 async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     let (mut cluster, ports) = start_with_probes("finish", 1, &["--shutdown-delay", "10s"]).await;
     let address = cluster.address(1);
@@ -434,7 +434,7 @@ async fn a_stopping_node_is_unready_first_and_then_finishes_its_calls() {
     assert_clean_exit(cluster.node(1)).await;
 }
 
-#[tier(ci, in_memory)]
+#[tier(long, in_memory)]
 async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     let (mut cluster, ports) = start_with_probes("catch-up", 3, &[]).await;
     let id = cluster.id_of(3).await;
@@ -494,7 +494,7 @@ async fn a_restarted_node_is_not_ready_until_its_replicas_have_caught_up() {
     assert!(cluster.node(3).stop().await.success());
 }
 
-#[tier(ci, idle, in_memory)]
+#[tier(long, idle, in_memory)]
 async fn signals_neither_kill_nor_suspend_a_node() {
     const HARMLESS: [Signal; 14] = [
         Signal::HUP,

@@ -23,7 +23,7 @@ use super::{json, status_with_leaders};
 
 const RUNS: usize = 120;
 
-#[tier(ci)]
+#[tier(long)]
 async fn lists_and_counts_are_complete_during_splits() {
     let cluster = Cluster::start("split-lists", 3).await;
     let apis = Api::per_node(&cluster.addresses());
@@ -66,7 +66,7 @@ async fn lists_and_counts_are_complete_during_splits() {
     assert_eq!(verified["checked"], RUNS);
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn a_concurrency_limit_holds_across_splits() {
     let cluster = Cluster::start("split-limit", 3).await;
     limit(&cluster, 1, &["set", "-t", QUEUE, "--per-key", "4"]).await;

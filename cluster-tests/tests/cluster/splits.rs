@@ -20,7 +20,7 @@ const QUEUE: &str = "splits";
 const PARENT: u64 = 2;
 const WORKFLOWS: usize = 40;
 
-#[tier(ci, slow, needs(go_sdk))]
+#[tier(long, slow, needs(go_sdk))]
 async fn splits_under_load_fail_no_call_and_survive_a_kill() {
     let mut cluster = Cluster::start("splits", 3).await;
     let addresses = cluster.addresses();

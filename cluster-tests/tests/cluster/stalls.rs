@@ -42,7 +42,7 @@ const BYSTANDER: &str = "bystander";
 /// The cluster's limit on scheduled starts per second.
 const RATE: f64 = 2.0;
 
-#[tier(ci, alone, in_memory, slow)]
+#[tier(long, alone, in_memory, slow)]
 async fn expensive_and_waiting_requests_do_not_stall_others() {
     let mut cluster = Cluster::unstarted("stalls", 3);
     for number in cluster.numbers() {

@@ -14,7 +14,7 @@ use bristlecone_tier::tier;
 use super::growth::assert_leader_changes;
 use super::terms;
 
-#[tier(ci, alone, slow, needs(cgroups))]
+#[tier(long, alone, slow, needs(cgroups))]
 async fn overloaded_nodes_with_a_cpu_quota_keep_their_leaders() {
     // The short form runs an unoptimized server.
     let (percent, seconds) = if is_full() { (10, 100) } else { (20, 25) };

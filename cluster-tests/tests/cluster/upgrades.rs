@@ -27,7 +27,7 @@ const FINALIZE: &[&str] = &["upgrade", "finalize"];
 /// Enough workflows to reach every shard.
 const WORKFLOWS: usize = 30;
 
-#[tier(ci)]
+#[tier(long)]
 async fn rollback_works_until_every_member_is_upgraded_and_finalized() {
     let mut cluster = Cluster::unstarted("upgrade", 3);
     let port = free_port();

@@ -13,7 +13,7 @@ use bristlecone_tier::tier;
 
 use super::{assert_error, assert_success, json};
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn index_is_verified_and_rebuilt() {
     const RUNS: i64 = 30;
     let mut cluster = Cluster::start("listings", 1).await;
@@ -65,7 +65,7 @@ async fn index_is_verified_and_rebuilt() {
     assert_eq!(api.count("WorkflowType = 'Listed'").await.expect("counted"), RUNS);
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn new_indexes_are_built_in_the_background_and_used_only_when_complete() {
     const RUNS: usize = 60;
     let mut cluster = Cluster::start("new-indexes", 1).await;

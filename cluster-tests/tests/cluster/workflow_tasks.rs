@@ -16,7 +16,7 @@ use bristlecone_tier::tier;
 use super::isolation::{call, hour, patient, poll_workflow, start};
 use super::status_with_leaders;
 
-#[tier(ci, needs(python_sdk))]
+#[tier(long, needs(python_sdk))]
 async fn local_activities_run_once_across_transfers_and_graceful_stops() {
     let mut cluster = Cluster::start("local-activities", 3).await;
     let mut program = workers(&cluster);
@@ -44,7 +44,7 @@ async fn local_activities_run_once_across_transfers_and_graceful_stops() {
     .await;
 }
 
-#[tier(ci, needs(python_sdk))]
+#[tier(long, needs(python_sdk))]
 async fn with_durable_starts_local_activities_run_once_across_a_crash() {
     let mut cluster = Cluster::unstarted("durable-starts", 3);
     for number in cluster.numbers() {
@@ -64,7 +64,7 @@ async fn with_durable_starts_local_activities_run_once_across_a_crash() {
     assert_eq!(program.ask("release").await, "[]");
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_sticky_queue_that_was_never_polled_keeps_a_task_only_just_after_a_completion() {
     let cluster = Cluster::start("unpolled-sticky", 3).await;
     let api = patient(&Api::new(&cluster.addresses()));

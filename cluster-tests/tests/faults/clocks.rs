@@ -44,7 +44,6 @@ async fn timers(addresses: Vec<String>, round: usize) -> Vec<Duration> {
     pending.join_all().await
 }
 
-/// In the `ci` tier, this is covered by the simulated clocks and disks and the scenario `clock-jump`.
 #[tier(long, slow, needs(go_sdk, python_sdk))]
 async fn clock_skew() {
     let (mut harness, skews) = Harness::preloaded("clocks", ClockSkew::install).await;

@@ -36,7 +36,6 @@ fn end_of_log(data_dir: &Path) -> (PathBuf, u64) {
         .expect("a log has data")
 }
 
-/// In the `ci` tier, this is covered by `damage_is_found_and_repaired_under_load` and `power_failure_on_all_nodes`.
 #[tier(long, needs(go_sdk, python_sdk))]
 async fn torn_write_at_end_of_log() {
     let rounds = rounds(3);
@@ -59,7 +58,6 @@ async fn torn_write_at_end_of_log() {
     harness.finish("a torn write at the end of the log", rounds).await;
 }
 
-/// In the `ci` tier, this is covered by `corrupt_log_is_detected` and `damage_is_found_and_repaired_under_load`.
 #[tier(long, slow, needs(go_sdk, python_sdk))]
 async fn bit_flip_in_log_or_table() {
     let rounds = rounds(2);

@@ -47,7 +47,6 @@ async fn each_node_is_killed_in_turn() {
     harness.finish("kill -9 of a leader", kills).await;
 }
 
-/// In the `ci` tier, this is covered by `power::power_failure_on_all_nodes`.
 #[tier(long, needs(go_sdk, python_sdk))]
 async fn all_nodes_are_killed() {
     let rounds = rounds(2);

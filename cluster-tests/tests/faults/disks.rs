@@ -23,8 +23,6 @@ use super::{Harness, PROGRESS, rounds};
 const RECOVERY_TARGET: Duration = Duration::from_secs(10);
 
 /// Rounds alternate between filling one disk and all three.
-///
-/// In the `ci` tier, this is covered by `one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal`.
 #[tier(long, slow, needs(go_sdk, python_sdk, root))]
 async fn disks_fill_up() {
     let mut harness = Harness::on_machines("full").await;
@@ -98,7 +96,7 @@ async fn disks_fill_up() {
     harness.finish("full disks", rounds).await;
 }
 
-#[tier(ci, slow, needs(root))]
+#[tier(long, slow, needs(root))]
 async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
     let mut cluster = Cluster::unstarted("tenant-fills-disks", 3);
     for number in cluster.numbers() {
@@ -207,7 +205,7 @@ async fn one_tenant_cannot_fill_the_disks_and_full_disks_are_not_fatal() {
     cluster.assert_no_node_exited();
 }
 
-#[tier(ci, needs(root))]
+#[tier(long, needs(root))]
 async fn a_compaction_that_meets_a_full_disk_does_not_stop_the_store() {
     let mut cluster = Cluster::unstarted("failed-compaction", 1);
     let node = cluster.node(1);

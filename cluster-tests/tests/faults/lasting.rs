@@ -23,7 +23,7 @@ const DISK_BYTES: u64 = 400 << 20;
 const DELAY_TARGET: Duration = Duration::from_secs(10);
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 
-#[tier(ci, needs(go_sdk, python_sdk, root))]
+#[tier(long, needs(go_sdk, python_sdk, root))]
 async fn a_broken_link_stops_nothing() {
     let mut cluster = Cluster::on_machines("link", 3);
     let uri = archival::shared_directory(&mut cluster);
@@ -62,7 +62,7 @@ async fn a_broken_link_stops_nothing() {
     harness.finish("a broken link", 1).await;
 }
 
-#[tier(ci, idle, needs(root))]
+#[tier(long, idle, needs(root))]
 async fn an_isolated_node_sends_workers_and_commands_elsewhere() {
     let mut cluster = Cluster::on_machines("isolated", 3);
     cluster.start_all();
@@ -127,7 +127,7 @@ async fn a_hung_disk_is_no_redundancy_and_its_replicas_are_rebuilt() {
     wait_ready(&cluster, &[1, 2]).await;
 }
 
-#[tier(ci, idle, needs(root))]
+#[tier(long, idle, needs(root))]
 async fn a_leave_must_fit_and_a_full_disk_gives_up_small_replicas() {
     let mut cluster = start_on_disks("leave", 4).await;
     let api = Api::new(&cluster.addresses());
@@ -153,7 +153,7 @@ async fn a_leave_must_fit_and_a_full_disk_gives_up_small_replicas() {
     cluster.assert_no_node_exited();
 }
 
-#[tier(ci, idle, slow, needs(root))]
+#[tier(long, idle, slow, needs(root))]
 async fn new_nodes_rescue_a_cluster_whose_disks_are_full() {
     let mut cluster = start_on_disks("rescue", 3).await;
     let api = Api::new(&cluster.addresses());

@@ -34,8 +34,6 @@ async fn a_node_is_replaced_with_an_empty_disk() {
     harness.finish("an empty disk", rounds).await;
 }
 
-/// In the `ci` tier, this is covered by `operations::leaders_are_transferred_and_drained` and
-/// `rolling_restarts_behind_haproxy`.
 #[tier(long, alone, needs(go_sdk, python_sdk))]
 async fn drain_and_stop_fail_no_request() {
     let rounds = rounds(1);

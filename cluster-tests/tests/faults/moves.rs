@@ -12,9 +12,6 @@ use tokio::time::Instant;
 use super::{BASELINE, Harness, percentile, rounds};
 
 /// In each round, two nodes join. Then one of them and one of the older nodes leave, so the round also replaces a node.
-///
-/// In the `ci` tier, this is covered by `moves::leaders_crash_while_shards_move`, the growth test in `placement` and
-/// the simulation scenario `replace-all-nodes`.
 #[tier(long, slow, needs(go_sdk, python_sdk))]
 async fn two_nodes_join_and_two_leave() {
     let rounds = rounds(1);
@@ -43,7 +40,7 @@ async fn two_nodes_join_and_two_leave() {
 }
 
 /// Each round has two crashes: one while a node joins, and one while it leaves.
-#[tier(ci, slow, needs(go_sdk, python_sdk))]
+#[tier(long, slow, needs(go_sdk, python_sdk))]
 async fn leaders_crash_while_shards_move() {
     let rounds = rounds(1);
     let mut harness = Harness::start("moves").await;

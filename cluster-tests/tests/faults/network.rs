@@ -97,7 +97,6 @@ async fn leader_is_partitioned() {
     harness.finish("a leader is partitioned", rounds).await;
 }
 
-/// In the `ci` tier, this is covered by `leader_is_partitioned` and simulated one-way links.
 #[tier(long, alone, needs(go_sdk, python_sdk, root))]
 async fn leader_cannot_send() {
     let mut harness = Harness::on_machines("mute").await;
@@ -149,7 +148,6 @@ fn format_open_loop(before: f64, during: f64) -> String {
     )
 }
 
-/// In the `ci` tier, this is covered by `leader_is_partitioned` and simulated one-way links.
 #[tier(long, alone, slow, needs(go_sdk, python_sdk, root))]
 async fn flapping_partition() {
     let mut harness = Harness::on_machines("flaps").await;
@@ -165,7 +163,8 @@ async fn flapping_partition() {
     harness.begin_outage();
     for round in 0..rounds {
         let victim = 3 - round % 3;
-        let (apart, together) = (mode::choose(FLAP_MS), mode::choose(FLAP_MS));
+        let apart = mode::choose(FLAP_MS);
+        let together = mode::choose(FLAP_MS);
         harness.cluster.network().cut(victim);
         sleep_for(Duration::from_millis(apart)).await;
         harness.cluster.network().heal(victim);
@@ -195,7 +194,6 @@ async fn flapping_partition() {
     harness.finish("a flapping partition", rounds).await;
 }
 
-/// In the `ci` tier, this is covered by `network::leader_is_partitioned` and the simulated network.
 #[tier(long, alone, slow, needs(go_sdk, python3, python_sdk, root, tun))]
 async fn packet_loss_duplication_and_delay() {
     let mut harness = Harness::on_machines("rough").await;

@@ -140,7 +140,6 @@ async fn open_loop(apis: &[Api], outcomes: &Arc<Outcomes>, rate: f64, time: Dura
     (unsent, done)
 }
 
-/// In the `ci` tier, this is covered by `starvation` in the cluster tests.
 #[tier(long, alone, slow, needs(go_sdk, python_sdk))]
 async fn tenfold_overload() {
     let rounds = rounds(1);

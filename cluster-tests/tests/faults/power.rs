@@ -8,7 +8,7 @@ use super::{Harness, rounds};
 /// The minimum number of signals acknowledged between two power failures.
 const FLOOD: usize = 20_000;
 
-#[tier(ci, needs(go_sdk, python3, python_sdk, root))]
+#[tier(long, needs(go_sdk, python3, python_sdk, root))]
 async fn power_failure_on_all_nodes() {
     let mut harness = Harness::on_machines("power").await;
     let rounds = rounds(1);

@@ -23,9 +23,6 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 const LOST: usize = 3;
 
 /// Without a fault there is no election, and no restore point fails. Then a region is lost for good.
-///
-/// In the `ci` tier, this is covered by the dead-node test in `placement` and the simulation scenario
-/// `backup-between-distant-nodes`.
 #[tier(long, alone, slow, needs(go_sdk, python3, python_sdk, root, tun))]
 async fn distant_regions_are_stable_and_one_can_be_lost() {
     let mut cluster = Cluster::on_machines("regions", 3);

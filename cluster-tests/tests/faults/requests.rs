@@ -26,7 +26,6 @@ async fn relays(cluster: &Cluster, repeat: bool) -> Vec<Relay> {
     relays
 }
 
-/// In the `ci` tier, this is covered by `network::leader_is_partitioned` and the simulated network.
 #[tier(long, needs(go_sdk, python_sdk))]
 async fn duplicated_and_reordered_requests() {
     let rounds = rounds(1);
@@ -47,7 +46,7 @@ async fn duplicated_and_reordered_requests() {
     harness.finish("duplicated and reordered requests", rounds).await;
 }
 
-#[tier(ci, needs(go_sdk, python_sdk))]
+#[tier(long, needs(go_sdk, python_sdk))]
 async fn a_worker_hangs_beyond_its_timeouts() {
     let rounds = rounds(1);
     let cluster = three_nodes("late");

@@ -41,7 +41,6 @@ async fn start_due(api: &Api, round: usize, due: Instant) {
     starters.join_all().await;
 }
 
-/// In the `ci` tier, this is covered by `power::power_failure_on_all_nodes`.
 #[tier(long, slow, needs(go_sdk, python_sdk))]
 async fn a_restart_with_many_open_workflows() {
     let rounds = rounds(1);

@@ -40,7 +40,6 @@ const FAULTS: [Fault; 10] = [
     Fault::Replace,
 ];
 
-/// In the `ci` tier, this is covered by the soak test `applications_see_nothing_of_operations_and_faults`.
 #[tier(long, slow, needs(cgroups, go_sdk, python3, python_sdk, root))]
 async fn random_fault_sequence() {
     let mut harness = Harness::on_machines("sequence").await;

@@ -107,7 +107,6 @@ async fn end_snapshots(harness: &mut Harness, victim: usize) {
     }
 }
 
-/// In the `ci` tier, this is covered by the simulation scenario `snapshot-across-partition`.
 #[tier(long, slow, needs(go_sdk, python_sdk, root, tc))]
 async fn snapshot_transfer_is_interrupted() {
     let mut harness = start_with_large_state("snapshot").await;
@@ -153,8 +152,6 @@ async fn snapshot_transfer_is_interrupted() {
 }
 
 /// The bit flips on the receiver's disk, after the transfer's checksums have been verified.
-///
-/// In the `ci` tier, this is covered by `damage_is_found_and_repaired_under_load` and `power_failure_on_all_nodes`.
 #[tier(long, slow, needs(go_sdk, python_sdk, root, tc))]
 async fn bit_flip_in_snapshot() {
     let mut harness = start_with_large_state("snapshot-flips").await;

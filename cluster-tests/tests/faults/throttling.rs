@@ -19,7 +19,6 @@ const WRITES_PER_SECOND: u32 = 10;
 const BYTES_PER_SECOND: u32 = 1 << 20;
 const CPU_PERCENT: u32 = 5;
 
-/// In the `ci` tier, this is covered by the simulated clocks and disks and the scenario `clock-jump`.
 #[tier(long, slow, needs(cgroups, go_sdk, python_sdk, root))]
 async fn a_disk_is_slow() {
     let harness = Harness::on_machines("slow-disk").await;
@@ -27,7 +26,6 @@ async fn a_disk_is_slow() {
     slowed(harness, "a slow disk", limit, DISK_SETTLES).await;
 }
 
-/// In the `ci` tier, this is covered by `starvation` in the cluster tests.
 #[tier(long, alone, slow, needs(cgroups, go_sdk, python_sdk))]
 async fn a_node_is_starved() {
     let limit = |_: &Node| Limit::cpu(CPU_PERCENT);

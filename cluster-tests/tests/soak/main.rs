@@ -54,7 +54,7 @@ struct Soak {
     peak_mib: u64,
 }
 
-#[tier(ci, slow, needs(go_sdk, haproxy, minio, python_sdk, root))]
+#[tier(long, slow, needs(go_sdk, haproxy, minio, python_sdk, root))]
 async fn applications_see_nothing_of_operations_and_faults() {
     let duration = Duration::from_secs(60 * setting("BRISTLECONE_SOAK_MINUTES", 0));
     let mut soak = Soak::start(duration, NODES_MAX, false).await;

@@ -17,7 +17,6 @@ const ZONES: usize = 3;
 /// About as long as a split takes.
 const SPLIT_MS: u64 = 60;
 
-/// In the `ci` tier, this is covered by the soak test `applications_see_nothing_of_operations_and_faults`.
 #[tier(long, alone, slow, needs(go_sdk, haproxy, minio, python_sdk))]
 async fn applications_see_nothing_of_growth_and_a_lost_zone() {
     let mut soak = Soak::start(Duration::ZERO, NODES, true).await;

@@ -97,7 +97,7 @@ async fn a_deleted_run_is_not_listed_and_not_archived_again() {
     assert_only_archived(&api, &store, &kept).await;
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_restored_cluster_does_not_upload_a_deleted_run_again() {
     let (mut cluster, api, root) = start("archive-restored").await;
     let store = Directory::new(format!("{root}/east/team"));

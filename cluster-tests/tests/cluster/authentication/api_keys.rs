@@ -17,7 +17,7 @@ use tonic::{Code, Request, Status};
 use super::{Client, random_key, write};
 use crate::{assert_error, json, stderr, stdout};
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn keys_work_on_every_node_until_they_are_revoked_or_expire() {
     let (mut cluster, admin) = start().await;
     let clients: Vec<Client> = cluster.addresses().iter().map(|address| Client::new(address)).collect();

@@ -13,7 +13,7 @@ use super::{Client, Server, write};
 
 const UNAVAILABLE: &str = "cannot be fetched now";
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn keys_follow_the_provider_and_survive_its_outages() {
     let mut server = Server::new("jwks");
     let (secure, plain, public) = tokio::join!(

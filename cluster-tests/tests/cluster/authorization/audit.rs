@@ -204,7 +204,7 @@ async fn rotation(secured: &mut Secured, path: &Path) {
     recorded(path, json!({"ids": {"node_id": "80"}, "outcome": "started"})).await;
 }
 
-#[tier(ci, current_thread)]
+#[tier(long, current_thread)]
 async fn a_flood_of_anonymous_calls_uses_no_rate_limit_and_displaces_no_record() {
     const FLOOD: usize = 1_500;
     let (secured, path, port) = start_audited("audit-flood", &["--set", "frontend.rps=5"]).await;
@@ -242,7 +242,7 @@ async fn a_flood_of_anonymous_calls_uses_no_rate_limit_and_displaces_no_record()
     assert!(!scrape::get(port, "/metrics").await.expect("served").contains("label-"));
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn no_successful_change_is_missing_during_a_tenants_flood_or_after_a_crash() {
     let (mut secured, path, _) = start_audited("audit-complete", &[]).await;
     let shop = &secured.client(1, "shop", &["shop:admin"]);

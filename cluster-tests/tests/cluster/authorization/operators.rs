@@ -20,7 +20,7 @@ use super::shares::rejected;
 use super::*;
 use crate::assert_success;
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_tenant_cannot_override_an_operator() {
     let flags = [
         "--set=frontend.deleteNamespaceNamespaceDeleteDelay=1h",
@@ -271,7 +271,7 @@ async fn deleting_and_registering_a_namespace_renews_no_quota() {
     tenant.send(&large).await.expect("there is room again");
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_tenants_batch_jobs_escape_no_limit() {
     let flags = ["--set=frontend.namespaceRPS=20", "--set=worker.batcherRPS=1000"];
     let mut secured = Secured::unstarted("job-limits", 1, &flags);

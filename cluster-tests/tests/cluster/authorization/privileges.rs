@@ -109,7 +109,7 @@ async fn a_call_that_began_before_its_key_was_revoked_has_no_effect() {
     );
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_key_in_use_is_reported_before_it_expires() {
     let port = free_port();
     let secured = started(
@@ -164,7 +164,7 @@ async fn an_issuer_grants_no_more_than_its_cap() {
     assert!(lasting.denied(&WhoAmIRequest {}).await.contains("max-token-lifetime"));
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_running_activity_outlives_a_rotation_of_the_token_key() {
     let mut secured = started("token-key", 3, &[]).await;
     let workers = [1, 2, 3].map(|node| secured.client(node, "worker", &["shop:tasks"]));

@@ -292,7 +292,7 @@ async fn a_termination_waits_for_a_broken_log_while_other_work_continues() {
     );
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn terminations_wait_for_their_tenants_share_and_those_of_others_do_not() {
     // Their records take about 0.8 MB, which is four seconds of a share.
     const CHILDREN: usize = 100;

@@ -23,7 +23,7 @@ use crate::json;
 const OPEN_MAX: usize = 10;
 const BYTES_MAX: usize = 2 << 20;
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
     let mut secured = Secured::unstarted("quotas", 3, &[]);
     let port = free_port();
@@ -138,7 +138,7 @@ async fn quotas_stop_new_work_on_every_node_and_let_running_work_finish() {
     .await;
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn a_tenant_that_holds_all_connections_loses_some_to_others() {
     let mut secured = Secured::unstarted("connection-share", 1, &[]);
     secured.cluster.node(1).open_files = Some(1_024);
@@ -174,7 +174,7 @@ async fn a_tenant_that_holds_all_connections_loses_some_to_others() {
     }
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn every_rpc_of_a_tenant_counts_against_its_rate_limit_and_none_of_an_operator() {
     const CALLS: usize = 40;
     let limits = ["namespaceRPS", "namespaceRPS.visibility", "rps"].map(|key| format!("--set=frontend.{key}=1"));
@@ -228,7 +228,7 @@ async fn every_rpc_of_a_tenant_counts_against_its_rate_limit_and_none_of_an_oper
     assert_eq!(admitted(&root).await, CALLS);
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn cluster_wide_calls_of_a_tenant_leave_the_node_limit_to_others() {
     let mut secured = Secured::unstarted("node-limit", 1, &[]);
     secured.start().await;

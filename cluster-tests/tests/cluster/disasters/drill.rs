@@ -23,7 +23,7 @@ pub(super) const GENERATE_KEY: &str = "bristlecone backup generate-key $BRISTLEC
 const SCHEDULE: &str = "bristlecone backup schedule --to $BACKUPS --continuous --keep 7d";
 const ACCOUNTS_PER_SHARD: usize = 2;
 
-#[tier(ci, slow, needs(minio, python_sdk))]
+#[tier(long, slow, needs(minio, python_sdk))]
 async fn money_is_conserved_across_the_loss_of_all_disks() {
     let mut cluster = Cluster::unstarted("drill", 3);
     let mut operator = Operator::new(&mut cluster);

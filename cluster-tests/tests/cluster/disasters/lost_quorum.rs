@@ -20,7 +20,6 @@ use crate::{assert_error, assert_success, json};
 const WORKFLOWS: usize = 60;
 const RECOVER: &str = "bristlecone cluster recover";
 
-/// In the `ci` tier, this is covered by `partial_loss` and the simulation scenario `recovery-from-one-disk`.
 #[tier(long)]
 async fn one_surviving_disk_becomes_a_new_cluster() {
     let mut cluster = Cluster::start("lost-quorum", 3).await;

@@ -14,7 +14,7 @@ use futures::future::try_join_all;
 use super::{Operator, scratch, section};
 use crate::{assert_error, assert_success, json, status_with_leaders};
 
-#[tier(ci)]
+#[tier(long)]
 async fn surviving_shards_keep_the_writes_that_no_backup_has() {
     let mut cluster = Cluster::first_members("partial-loss", 5);
     let store = ObjectStore::directory();

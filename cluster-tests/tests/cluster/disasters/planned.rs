@@ -15,7 +15,6 @@ use bristlecone_tier::tier;
 use super::{Consent, Operator, section};
 use crate::{json, wait_cli_error, wait_cli_success};
 
-/// In the `ci` tier, this is covered by the simulation scenario `holds-and-move-under-load`.
 #[tier(long, needs(python_sdk))]
 async fn neither_a_hold_nor_a_move_loses_an_acknowledged_write() {
     let mut old = Cluster::start("move-from", 3).await;

@@ -28,7 +28,7 @@ const START_PRIMARY: &str = "bristlecone start --data-dir $NEW --bootstrap-expec
 const SETTINGS: &str = "bristlecone.backupPointInterval=1s";
 const STATUS: &str = "standby status --address $STANDBY";
 
-#[tier(ci, slow, needs(go_sdk, haproxy, minio, python_sdk))]
+#[tier(long, slow, needs(go_sdk, haproxy, minio, python_sdk))]
 async fn money_is_conserved_through_a_switchover_a_failback_and_a_failover() {
     assert_eq!(PAGE.titles(), ["Start a standby", "Switchover", "Failover", "Rehearse"]);
     let mut primary = Cluster::unstarted("site-a", 3);

@@ -25,7 +25,6 @@ use crate::isolation::{complete, operator, poll_activity, poll_workflow, queue, 
 const BYTES: usize = (16 << 20) - 100;
 const LIMIT: &str = "--set=limit.blobSize.error=16777216,limit.historySize.error=1000000000";
 
-/// In the `ci` tier, this is covered by `a_long_run_is_reset_archived_and_deleted_beside_other_workflows`.
 #[tier(long, slow)]
 async fn the_largest_payloads_pass_through_a_workflow_its_reset_and_its_archive() {
     let mut cluster = Cluster::unstarted("large-payloads", if is_full() { 3 } else { 2 });

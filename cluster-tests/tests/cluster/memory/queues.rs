@@ -20,7 +20,7 @@ fn name(workflow: usize, number: usize) -> String {
     format!("{workflow}-{number:0500}")
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn task_queues_beyond_the_budget_are_evicted_and_still_served() {
     let mut cluster = Cluster::unstarted("memory-queues", 1);
     let port = free_port();

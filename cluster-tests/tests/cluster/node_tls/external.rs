@@ -88,7 +88,6 @@ async fn a_ca_that_expires_before_the_nodes_certificate_is_reported() {
     assert!(health.contains("or one of its issuers, expires at"), "{health}");
 }
 
-/// In the `ci` tier, this is covered by `renewal_and_rotation_fail_no_workflow_and_lock_out_a_removed_node`.
 #[tier(long, slow, needs(go_sdk))]
 async fn certificates_and_cas_are_replaced_under_load() {
     let mut cluster = Cluster::first_members("node-tls-external", 3);

@@ -54,7 +54,7 @@ struct Tokens {
     page: Bytes,
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     let mut source = Cluster::start("restore-source", 3).await;
     let uri = backup_uri(&mut source);
@@ -139,7 +139,7 @@ async fn three_nodes_are_restored_to_one_that_is_held_resumed_and_grown() {
     assert_eq!(api.count(SCHEDULED_RUNS).await.expect("counted"), 1);
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_clone_has_neither_the_tokens_nor_the_archive_of_the_original() {
     let mut source = Cluster::unstarted("restore-original", 1);
     let archive = archival::shared_directory(&mut source);
@@ -185,7 +185,7 @@ async fn a_clone_has_neither_the_tokens_nor_the_archive_of_the_original() {
     );
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn an_operators_hold_accepts_results_and_repairs_until_it_is_final() {
     let mut cluster = Cluster::start("hold", 1).await;
     let uri = backup_uri(&mut cluster);

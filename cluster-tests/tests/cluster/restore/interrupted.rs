@@ -21,7 +21,7 @@ use crate::{assert_error, assert_success, stderr};
 /// This many workflows with an input of 1 MiB fill more than one chunk.
 const LARGE_WORKFLOWS: i64 = 20;
 
-#[tier(ci, needs(minio))]
+#[tier(long, needs(minio))]
 async fn a_restore_and_a_verification_wait_for_the_end_of_an_outage() {
     let store = ObjectStore::s3().await;
     let mut source = Cluster::unstarted("restore-outage", 1);
@@ -63,7 +63,7 @@ async fn a_restore_and_a_verification_wait_for_the_end_of_an_outage() {
     }
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn each_attempt_reads_only_what_the_earlier_ones_have_not_loaded() {
     let mut source = Cluster::unstarted("restore-interrupted", 1);
     source.node(1).flags.push("--test-shards=1".into());
@@ -129,7 +129,7 @@ async fn each_attempt_reads_only_what_the_earlier_ones_have_not_loaded() {
     assert_eq!(api.list("").await.expect("listed").len() as i64, LARGE_WORKFLOWS + 4);
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn an_interrupted_restore_that_continues_to_an_earlier_point_drops_the_later_rows() {
     let mut source = Cluster::unstarted("restore-later", 1);
     source.node(1).flags.push("--test-shards=1".into());

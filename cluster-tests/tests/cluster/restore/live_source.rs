@@ -13,7 +13,7 @@ use bristlecone_tier::tier;
 use super::backup_uri;
 use crate::{json, wait_cli_error};
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn later_runs_of_a_running_source_need_consent_and_are_marked_in_the_archive() {
     let mut source = Cluster::unstarted("live-source", 1);
     let archive = archival::shared_directory(&mut source);

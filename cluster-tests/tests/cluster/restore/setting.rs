@@ -16,7 +16,7 @@ use crate::{assert_error, assert_success, json};
 
 const DAY: u64 = 86_400;
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_node_that_loses_its_disk_waits_for_a_restore_and_continues_its_backups() {
     let mut cluster = Cluster::unstarted("backup-setting", 1);
     let backups = Backups {
@@ -119,7 +119,7 @@ async fn a_node_that_loses_its_disk_waits_for_a_restore_and_continues_its_backup
     wait_for_schedule(&cluster, &backups.uri, 7 * DAY).await;
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn a_share_that_is_mounted_after_a_new_cluster_has_begun_is_not_restored_silently() {
     let mut cluster = Cluster::unstarted("backup-late-mount", 1);
     let backups = Backups {

@@ -13,8 +13,6 @@ use super::{WORKFLOWS, backup_uri};
 use crate::repair::{flip_manifest, wait_repaired};
 use crate::{assert_success, status_with_leaders};
 
-/// In the `ci` tier, this is covered by `splits_under_load_fail_no_call_and_survive_a_kill` and the simulation scenario
-/// `restore-under-faults`.
 #[tier(long, slow)]
 async fn nothing_is_lost_on_either_side_of_two_splits() {
     let mut source = Cluster::first_members("restore-splits", 3);

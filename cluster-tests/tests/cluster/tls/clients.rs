@@ -195,7 +195,7 @@ impl Drop for Script {
     }
 }
 
-#[tier(ci)]
+#[tier(long)]
 async fn the_cluster_script_runs_a_secured_cluster() {
     let mut cluster = Cluster::unstarted("tls-script", 1);
     // Below the harness's ports, so that no other test takes one of them.

@@ -13,7 +13,7 @@ use crate::{assert_error, assert_success, json, stderr, stdout};
 /// An address that is not loopback, and that no machine has.
 const REMOTE: &str = "192.0.2.1";
 
-#[tier(ci)]
+#[tier(long)]
 fn a_port_beyond_loopback_needs_protection_or_insecure() {
     let Server {
         certs,

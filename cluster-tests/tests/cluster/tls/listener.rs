@@ -46,7 +46,7 @@ async fn closed(what: &str, mut stream: impl AsyncRead + Unpin) {
     );
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn the_certificates_and_cas_of_clients_are_reported_before_they_expire() {
     const DAY: i64 = 86_400;
     let mut server = Server::start("tls-client-expiry", &[]).await;
@@ -85,7 +85,7 @@ async fn the_certificates_and_cas_of_clients_are_reported_before_they_expire() {
     assert!(health().contains("a CA in --tls-client-ca expires at"), "{}", health());
 }
 
-#[tier(ci, idle, needs(openssl))]
+#[tier(long, idle, needs(openssl))]
 async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
     let mut server = Server::start(
         "tls-client-auth",
@@ -164,7 +164,7 @@ async fn a_client_outlives_neither_its_certificate_nor_its_ca() {
     open(&newcomer, address).await.expect("the other CA is still trusted");
 }
 
-#[tier(ci, idle)]
+#[tier(long, idle)]
 async fn hostile_handshakes_neither_lock_clients_out_nor_block_shutdown() {
     let mut server = Server::unstarted("tls-hostile");
     // This leaves about 70 connections for the API, and 18 for the metrics.

@@ -33,7 +33,7 @@ fn publish(certs: &Certs, version: &str, cert: &str, key: &str, client_cas: &str
     }
 }
 
-#[tier(ci, needs(go_sdk))]
+#[tier(long, needs(go_sdk))]
 async fn rotating_certificates_and_cas_under_load_fails_no_workflow() {
     let mut cluster = Cluster::secured("tls-rotation", 3);
     let old = cluster.certs().clone();
