@@ -5,7 +5,7 @@ releases had. With the console's own addresses, they open every page, which make
 """
 
 import re
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 from playwright.sync_api import expect
 
@@ -16,6 +16,17 @@ from run_workflows import Steps, start_worker
 from run_workflows import rows as event_rows
 
 WORKFLOW_ID = "order/7 %"
+
+
+def routes():
+    """Returns the routes of app.js, each with a regular expression for its paths."""
+    patterns = {}
+    for source in re.findall(r"\{ path: (.+?), page: ", (ASSETS / "app.js").read_text()):
+        route = "/" + re.sub(r"\$\{NS\}|^NS$", "namespaces/:namespace", source.strip("'`"))
+        with_optional_parts = re.sub(r"/:\w+\?", "(/[^/]+)?", route)
+        patterns[route] = re.compile(re.sub(r":\w+", "[^/]+", with_optional_parts))
+    assert "/namespaces/:namespace/workflows" in patterns
+    return patterns
 
 
 def test_links_of_temporals_ui_open_the_same_thing(cluster, client, page, screenshot):
@@ -170,16 +181,16 @@ def test_links_of_temporals_ui_open_the_same_thing(cluster, client, page, screen
         f"{base}/workers/key": titled("the-busy-one"),
         "/cluster": titled("Cluster"),
     }
-    loaded = set()
-    page.on("request", lambda request: loaded.add(request.url.partition("/assets/pages/")[2]))
+    opened = set()
     for address, check in links.items():
         visit(page, address)
         try:
             check()
         except AssertionError as error:
             raise AssertionError(f"{address} has opened {page.url}") from error
-    pages = set(re.findall(r"page: '(.+?)'", (ASSETS / "app.js").read_text()))
-    assert pages and not pages - loaded, "add an address for each of these pages"
+        opened |= {urlsplit(address).path, urlsplit(page.url).path}
+    missing = [route for route, pattern in routes().items() if not any(map(pattern.fullmatch, opened))]
+    assert not missing, f"add an address for each of these routes: {missing}"
 
     visit(page, f"{deployments}/create")
     expect(link(page, "shop")).to_be_visible()

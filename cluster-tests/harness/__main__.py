@@ -7,7 +7,9 @@ import pytest
 
 status = pytest.main(sys.argv[1:])
 # A filter may match only in another suite of the same part, so `scripts/test` decides whether that is a failure.
-if status == pytest.ExitCode.NO_TESTS_COLLECTED and "-k" in sys.argv and "BRISTLECONE_TEST_RECORDS" in os.environ:
+whole_part = f"{os.environ.get('BRISTLECONE_TEST_PART')}/"
+is_filtered = whole_part not in os.environ.get("BRISTLECONE_TEST_FILTERS", whole_part).splitlines()
+if status == pytest.ExitCode.NO_TESTS_COLLECTED and is_filtered:
     status = pytest.ExitCode.OK
 sys.stdout.flush()
 sys.stderr.flush()

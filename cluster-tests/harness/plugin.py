@@ -3,8 +3,10 @@
 A test's tier is its own marker `quick`, `ci` or `long`, or else that of its file, or else `ci`. Environment variables:
 
 - BRISTLECONE_TIERS: the tiers to run, separated by commas. The default is all.
+- BRISTLECONE_TEST_FILTERS: lines of the form PART/TEXT. A test runs if its name contains the text of a line whose part
+  is BRISTLECONE_TEST_PART. A name is FILE::FUNCTION[PARAMETERS], without the file's directory.
 - BRISTLECONE_TEST_RECORDS: a file to which a line is appended for each test. Its fields, separated by tabs, are the
-  outcome (passed, failed or skipped), the part in BRISTLECONE_TEST_PART, the node id, and a reason.
+  outcome (passed, failed or skipped), the part, PART/NAME, and a reason.
 """
 
 import inspect
@@ -79,11 +81,25 @@ def _selected_tiers():
     return tiers
 
 
+def _name(nodeid):
+    path, separator, rest = nodeid.partition("::")
+    return os.path.basename(path) + separator + rest
+
+
+def _matches_filter(item):
+    if "BRISTLECONE_TEST_FILTERS" not in os.environ:
+        return True
+    filters = (line.partition("/") for line in os.environ["BRISTLECONE_TEST_FILTERS"].splitlines())
+    return any(part == os.environ["BRISTLECONE_TEST_PART"] and text in _name(item.nodeid) for part, _, text in filters)
+
+
 def _tier(item):
     return next((marker.name for marker in item.iter_markers() if marker.name in TIERS), "ci")
 
 
 def _is_selected(item, tiers):
+    if not _matches_filter(item):
+        return False
     if item.get_closest_marker("not_newer") and NEWER_SERVER:
         return False
     if item.get_closest_marker("newer"):
@@ -110,4 +126,4 @@ def _record(outcome, nodeid, reason):
     if path := os.environ.get("BRISTLECONE_TEST_RECORDS"):
         part = os.environ["BRISTLECONE_TEST_PART"]
         with open(path, "a") as file:
-            file.write(f"{outcome}\t{part}\t{nodeid}\t{' '.join(reason.split())[:200]}\n")
+            file.write(f"{outcome}\t{part}\t{part}/{_name(nodeid)}\t{' '.join(reason.split())[:200]}\n")

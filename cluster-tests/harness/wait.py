@@ -54,7 +54,7 @@ async def until(check, description=None, *, seconds=TIMEOUT, interval=0.1, retry
 
 def with_timeout(test, seconds_left):
     """Returns an asynchronous test that is cancelled after `seconds_left()`, which is called when the test begins."""
-    assert inspect.iscoroutinefunction(test), test
+    assert inspect.iscoroutinefunction(test), f"the tests of this suite must be async: {test.__name__}"
 
     @functools.wraps(test)
     async def bounded(*arguments, **fixtures):

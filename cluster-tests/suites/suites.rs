@@ -375,13 +375,6 @@ fn pytest(path: &str, tiers: &str) -> Command {
     command
         .env("PYTHONPATH", "cluster-tests")
         .env("BRISTLECONE_TIERS", tiers);
-    // The arguments of `scripts/test`, such as `python/test_search`.
-    let prefix = variable("BRISTLECONE_TEST_PART") + "/";
-    let lines = variable("BRISTLECONE_TEST_FILTERS");
-    let filters: Vec<&str> = lines.lines().filter_map(|line| line.strip_prefix(&prefix)).collect();
-    if filters != [""] {
-        command.args(["-k", &filters.join(" or ")]);
-    }
     command
 }
 

@@ -167,14 +167,6 @@ fn install_wrapper(run: &mut Run) -> Result<&'static str> {
         is_verbose: run.options.verbose,
     };
     settings.install(&mut run.workspace, &run.own_program)?;
-
-    // One line for each filter, because a filter for pytest may contain spaces.
-    let mut lines = Vec::new();
-    for part in parts::ALL {
-        let filters = run.selection.filters_of(part.name);
-        lines.extend(filters.iter().map(|filter| format!("{}/{filter}", part.name)));
-    }
-    run.workspace.set("BRISTLECONE_TEST_FILTERS", lines.join("\n"));
     Ok(profile)
 }
 

@@ -83,7 +83,7 @@ fn perform(task: Task) -> Result<()> {
 }
 
 fn test(options: run::Options) -> Result<()> {
-    let selection = Selection::new(&options.selection);
+    let selection = Selection::new(&options.selection)?;
     let mut run = Run::begin(Workspace::find()?, options, selection)?;
 
     // The quick tier is not divided among machines.

@@ -73,6 +73,13 @@ const fn part(name: &'static str, kind: Kind, description: &'static str) -> Part
     }
 }
 
+impl Part {
+    /// Whether it has tests of the quick tier. Those are only counted, and not recorded by name.
+    pub fn has_quick_tests(&self) -> bool {
+        matches!(self.kind, Kind::QuickOnly | Kind::Seeded) || self.name == "sim"
+    }
+}
+
 pub fn named(name: &str) -> Option<&'static Part> {
     ALL.iter().find(|part| part.name == name)
 }

@@ -111,8 +111,7 @@ fn count_passed(output: &str) -> Option<usize> {
 }
 
 fn run_journey(run: &Run) -> Result<()> {
-    let filters = run.selection.quick_filters_of(JOURNEY);
-    if filters.is_empty() {
+    if !has_part(run, JOURNEY) {
         return Ok(());
     }
     let mut workspace = run.workspace.clone();
@@ -137,8 +136,6 @@ fn run_journey(run: &Run) -> Result<()> {
             "-v",
             "cluster-tests/programs/test_journey.py",
             "cluster-tests/programs/test_json_output.py",
-            "-k",
-            &filters.join(" or "),
         ])
         .env("BRISTLECONE_BIN", workspace.target.join("debug/bristlecone"))
         .env("BRISTLECONE_TEST_PART", JOURNEY)

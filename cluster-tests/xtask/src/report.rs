@@ -3,7 +3,6 @@
 use anyhow::{Result, ensure};
 
 use crate::declaration::Tier;
-use crate::parts::Kind;
 use crate::records::{Outcome, Record};
 use crate::run::{Run, SEED_VARIABLE};
 use crate::selection::Selection;
@@ -53,11 +52,8 @@ fn unmatched_parts(selection: &Selection, records: &[Record]) -> Vec<Record> {
     }
     let mut failures = Vec::new();
     for named in &selection.parts {
-        // Only the later tiers' Rust tests are recorded under the name that a filter is matched against.
-        let has_own_name = matches!(named.part.kind, Kind::Program | Kind::Checks);
         let is_match = |record: &Record| {
-            record.part == named.part.name
-                && (!has_own_name || record.name == record.part || record.name.contains(&named.filter))
+            record.part == named.part.name && (named.part.has_quick_tests() || record.name.contains(&named.filter))
         };
         if !records.iter().any(is_match) {
             failures.push(Record {
@@ -178,10 +174,12 @@ mod tests {
 
     #[test]
     fn each_filter_of_a_part_must_match() {
-        let selection = selection("cluster/dns:: cluster/tsl::").unwrap();
-        let failures = unmatched_parts(&selection, &records(&["passed\tcluster\tcluster/dns::a\t"]));
-        assert_eq!(failures.len(), 1);
-        assert_eq!(failures[0].name, "cluster/tsl::");
+        for part in ["cluster", "python"] {
+            let selection = selection(&format!("{part}/dns {part}/tsl")).unwrap();
+            let failures = unmatched_parts(&selection, &records(&[&format!("passed\t{part}\t{part}/dns::a\t")]));
+            assert_eq!(failures.len(), 1);
+            assert_eq!(failures[0].name, format!("{part}/tsl"));
+        }
     }
 
     #[test]

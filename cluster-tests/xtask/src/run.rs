@@ -64,6 +64,7 @@ impl Run {
         workspace.set(LOGS_VARIABLE, &records.logs);
         workspace.set(COSTS_VARIABLE, &records.costs);
         workspace.set("BRISTLECONE_TEST_RECORDS", records.outcomes_file());
+        workspace.set("BRISTLECONE_TEST_FILTERS", selection.filter_lines());
         workspace.set("BRISTLECONE_TOOLS", workspace.target.join("tools"));
         // Trades memory for the CPU time of Go's compiler, and of the Go programs that tests run, such as Temporal.
         workspace.set_default("GOGC", "400");

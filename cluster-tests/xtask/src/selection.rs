@@ -18,7 +18,7 @@ pub struct Arguments {
     /// Run the long tier, in its short form and with a new seed. BRISTLECONE_SEED chooses the seed
     #[arg(long)]
     long: bool,
-    /// Run the long tests of an area. May be repeated
+    /// Run the long tests of an area, and with --ci also its tests of the second tier. May be repeated
     #[arg(long = "area", value_name = "AREA", value_parser = areas::named)]
     areas: Vec<&'static Area>,
     /// Run all tiers in their long form, which takes hours: a release build, 2,000 seeds, and 20 rounds of each fault.
@@ -59,7 +59,17 @@ pub struct Share {
 }
 
 impl Selection {
-    pub fn new(arguments: &Arguments) -> Self {
+    /// Fails if a part with quick tests is named twice, because a filter that matches none would go unnoticed.
+    pub fn new(arguments: &Arguments) -> Result<Self> {
+        for named in arguments.parts.iter().filter(|named| named.part.has_quick_tests()) {
+            let mentions = arguments.parts.iter().filter(|other| other.part == named.part);
+            ensure!(
+                mentions.count() == 1,
+                "the part {} takes only one filter",
+                named.part.name
+            );
+        }
+
         let has_long = arguments.long || !arguments.areas.is_empty();
         let tiers = match (arguments.ci, has_long) {
             _ if arguments.full => vec![Tier::Quick, Tier::Ci, Tier::Long],
@@ -72,12 +82,12 @@ impl Selection {
 
         let mut included = arguments.parts.clone();
         included.extend(arguments.areas.iter().flat_map(|area| area.parts()));
-        Self {
+        Ok(Self {
             tiers,
             parts: arguments.parts.clone(),
             included,
             shard: arguments.shard,
-        }
+        })
     }
 
     pub fn has_tier(&self, tier: Tier) -> bool {
@@ -93,6 +103,16 @@ impl Selection {
         } else {
             filters
         }
+    }
+
+    /// Returns a line PART/FILTER for each filter, as `cluster-tests/harness/plugin.py` reads them.
+    pub fn filter_lines(&self) -> String {
+        let mut lines = Vec::new();
+        for part in parts::ALL {
+            let filters = self.filters_of(part.name);
+            lines.extend(filters.iter().map(|filter| format!("{}/{filter}", part.name)));
+        }
+        lines.join("\n")
     }
 
     /// Like [`Self::filters_of`], for the part's tests of the quick tier.
@@ -112,7 +132,7 @@ impl Selection {
     }
 
     fn matches(&self, test: &Test) -> bool {
-        // A Python suite passes the filters on to pytest.
+        // A Python suite applies the filters to its own tests.
         let is_match = |filter: &&str| test.part.kind == Kind::Python || test.path.contains(filter);
         self.filters_of(test.part.name).iter().any(is_match)
     }
@@ -123,7 +143,7 @@ impl FromStr for NamedPart {
 
     fn from_str(text: &str) -> Result<Self> {
         let (name, filter) = text.split_once('/').unwrap_or((text, ""));
-        let part = parts::named(name).context("there is no such part")?;
+        let part = parts::named(name).context("there is no such part; `scripts/test help` lists them")?;
         Ok(Self {
             part,
             filter: filter.to_owned(),
@@ -170,7 +190,7 @@ pub mod tests {
     pub fn selection(line: &str) -> Result<Selection> {
         let command = Arguments::augment_args(Command::new("test").no_binary_name(true));
         let matches = command.try_get_matches_from(line.split_whitespace())?;
-        Ok(Selection::new(&Arguments::from_arg_matches(&matches)?))
+        Selection::new(&Arguments::from_arg_matches(&matches)?)
     }
 
     fn selected(line: &str) -> Vec<String> {
@@ -257,7 +277,14 @@ pub mod tests {
 
     #[test]
     fn invalid_arguments_are_rejected() {
-        for line in ["clutser", "--area clutser", "--shard 0/2", "--shard 3/2", "--shard 1"] {
+        for line in [
+            "clutser",
+            "--area clutser",
+            "unit/a unit/b",
+            "--shard 0/2",
+            "--shard 3/2",
+            "--shard 1",
+        ] {
             assert!(selection(line).is_err(), "{line}");
         }
     }
