@@ -5,6 +5,7 @@
 
 use anyhow::{Context, Result};
 
+use crate::parts::help_table;
 use crate::selection::NamedPart;
 
 /// A subject that a change may touch.
@@ -91,11 +92,7 @@ pub fn named(name: &str) -> Result<&'static Area> {
 
 /// Returns the list of areas for the help text.
 pub fn help() -> String {
-    let rows: Vec<String> = ALL
-        .iter()
-        .map(|area| format!("  {:<12} {}", area.name, area.description))
-        .collect();
-    format!("Areas:\n{}", rows.join("\n"))
+    help_table("Areas", ALL.iter().map(|area| (area.name, area.description)))
 }
 
 impl Area {

@@ -239,7 +239,7 @@ mod tests {
         skip_unmet(&records, &mut tests, |need| need == "nginx").unwrap();
         assert_eq!(tests.len(), 2);
         records.add(Outcome::Passed, "faults", "faults/passes", "").unwrap();
-        fail_unrecorded(&records, 1, &tests).unwrap();
+        fail_unrecorded(&records, 0, &tests).unwrap();
 
         let outcomes = records.outcomes().unwrap();
         let outcomes: Vec<_> = outcomes
@@ -252,5 +252,17 @@ mod tests {
             (Outcome::Failed, "faults/hangs", "it did not finish"),
         ];
         assert_eq!(outcomes, expected);
+    }
+
+    #[test]
+    fn a_pass_in_an_earlier_round_does_not_hide_a_hang() {
+        let directory = tempfile::tempdir().unwrap();
+        let records = records_in(directory.path());
+        let tests = [Test::parse("faults", "hangs::tier_ci").unwrap().unwrap()];
+        records.add(Outcome::Passed, "faults", "faults/hangs", "").unwrap();
+
+        fail_unrecorded(&records, 1, &tests).unwrap();
+
+        assert_eq!(records.outcomes().unwrap().last().unwrap().outcome, Outcome::Failed);
     }
 }

@@ -86,11 +86,15 @@ pub fn named(name: &str) -> Option<&'static Part> {
 
 /// Returns the list of parts for the help text.
 pub fn help() -> String {
-    let rows: Vec<String> = ALL
-        .iter()
-        .map(|part| format!("  {:<12} {}", part.name, part.description))
+    help_table("Parts", ALL.iter().map(|part| (part.name, part.description)))
+}
+
+/// Lays out names and their descriptions for the help text.
+pub fn help_table<'a>(title: &str, entries: impl Iterator<Item = (&'a str, &'a str)>) -> String {
+    let rows: Vec<String> = entries
+        .map(|(name, description)| format!("  {name:<12} {description}"))
         .collect();
-    format!("Parts:\n{}", rows.join("\n"))
+    format!("{title}:\n{}", rows.join("\n"))
 }
 
 #[cfg(test)]
